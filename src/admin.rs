@@ -103,10 +103,15 @@ impl Admin {
     /// or a failover: a key may then name a request that does not hold the lock yet.
     /// [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     pub async fn inspect(&self, name: &str) -> Result<Inspection, Error> {
-        let (table, prefix) =
-            (&self.client.partition_of(name).table, &self.client.table.settings.key_prefix);
+        let (table, prefix) = (
+            &self.client.partition_of(name).table,
+            &self.client.table.settings.key_prefix,
+        );
         let both = async {
-            let resources = [Resource::lock(prefix, name)?, Resource::semaphore(prefix, name)?];
+            let resources = [
+                Resource::lock(prefix, name)?,
+                Resource::semaphore(prefix, name)?,
+            ];
             let inspection = inspect(table, &resources).await?;
             table.expect_votes().map(|()| inspection)
         };
@@ -141,7 +146,11 @@ impl Admin {
     /// # }
     /// ```
     pub fn watch(&self, name: impl Into<String>) -> Holders {
-        let watcher = Watcher { admin: self.clone(), name: name.into(), last: None };
+        let watcher = Watcher {
+            admin: self.clone(),
+            name: name.into(),
+            last: None,
+        };
         let next = |watcher: Option<Watcher>| async { watcher?.next().await };
         Holders(stream::unfold(Some(watcher), next).fuse().boxed())
     }
@@ -182,8 +191,10 @@ impl Admin {
     /// # }
     /// ```
     pub async fn revoke(&self, name: &str, id: &str, handoff: Handoff) -> Result<bool, Error> {
-        let (table, prefix) =
-            (&self.client.partition_of(name).table, &self.client.table.settings.key_prefix);
+        let (table, prefix) = (
+            &self.client.partition_of(name).table,
+            &self.client.table.settings.key_prefix,
+        );
         let revoke = async {
             let resource = match mode_of(id) {
                 Mode::Permits { .. } => Resource::semaphore(prefix, name)?,
@@ -192,8 +203,13 @@ impl Admin {
             let call = Invocation::revoke(&resource, id, handoff == Handoff::Now);
             let answers = ask_all(table, |node| node.ask(call.clone(), codec::revoked)).await?;
             let revoked = answers.iter().filter(|answer| **answer == Ok(true)).count();
-            let (tally, needed) =
-                (Tally { agreed: revoked, ..tally(&answers) }, table.quorum().size());
+            let (tally, needed) = (
+                Tally {
+                    agreed: revoked,
+                    ..tally(&answers)
+                },
+                table.quorum().size(),
+            );
             if revoked < needed && revoked + tally.failures.len() >= needed {
                 return Err(table.no_quorum(tally));
             }
@@ -262,7 +278,10 @@ impl Watcher {
         loop {
             if self.last.is_some() {
                 table
-                    .pause(table.settings.timing.fifo_retry_delay.max(LEAST_INTERVAL), false)
+                    .pause(
+                        table.settings.timing.fifo_retry_delay.max(LEAST_INTERVAL),
+                        false,
+                    )
                     .await;
             }
             if table.is_shut_down() {
@@ -316,27 +335,39 @@ impl Inspection {
     /// Each node's name and its own view, in which the holders are the requests that have its vote.
     /// A node's view has no nodes.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, Result<&Self, &NodeError>)> {
-        self.nodes.iter().map(|(node, view)| (node.as_str(), view.as_ref()))
+        self.nodes
+            .iter()
+            .map(|(node, view)| (node.as_str(), view.as_ref()))
     }
 
     /// One node's view, from its reports on a lock and a semaphore.
     fn of_node(reports: Vec<NodeReport>) -> Self {
         let mut view = Self::default();
-        for NodeReport { owner, shared, waiting, queue } in reports {
+        for NodeReport {
+            owner,
+            shared,
+            waiting,
+            queue,
+        } in reports
+        {
             let votes = owner.into_iter().chain(shared);
-            view.holders.extend(votes.map(|(id, remaining)| RequestInfo {
-                id,
-                ticket: 0,
-                remaining,
-            }));
+            view.holders
+                .extend(votes.map(|(id, remaining)| RequestInfo {
+                    id,
+                    ticket: 0,
+                    remaining,
+                }));
             // Ticket 0 is not a waiter but the holder, queued to regain a vote that the node lost.
-            let (listed, queued) =
-                (queue.len(), queue.into_iter().filter(|(_, ticket, _)| *ticket > 0));
-            view.waiters.extend(queued.map(|(id, ticket, remaining)| RequestInfo {
-                id,
-                ticket,
-                remaining,
-            }));
+            let (listed, queued) = (
+                queue.len(),
+                queue.into_iter().filter(|(_, ticket, _)| *ticket > 0),
+            );
+            view.waiters
+                .extend(queued.map(|(id, ticket, remaining)| RequestInfo {
+                    id,
+                    ticket,
+                    remaining,
+                }));
             view.queue_length += waiting.saturating_sub(listed as u64);
         }
         view.queue_length += view.waiters.len() as u64;
@@ -344,7 +375,10 @@ impl Inspection {
     }
 
     fn merge(quorum: Quorum, nodes: Vec<(String, Result<Self, NodeError>)>) -> Self {
-        let views: Vec<&Self> = nodes.iter().filter_map(|(_, view)| view.as_ref().ok()).collect();
+        let views: Vec<&Self> = nodes
+            .iter()
+            .filter_map(|(_, view)| view.as_ref().ok())
+            .collect();
         let mut votes: Vec<_> = views.iter().flat_map(|view| &view.holders).collect();
         votes.sort_by_key(|vote| (vote.id(), Reverse(vote.remaining)));
         let lease = |same: &[&RequestInfo]| {
@@ -355,7 +389,10 @@ impl Inspection {
             };
             same.get(least).copied().cloned()
         };
-        let mut holders: Vec<_> = votes.chunk_by(|a, b| a.id == b.id).filter_map(lease).collect();
+        let mut holders: Vec<_> = votes
+            .chunk_by(|a, b| a.id == b.id)
+            .filter_map(lease)
+            .collect();
         holders.sort_by_key(RequestInfo::requested_at);
 
         let mut places = BTreeMap::<_, &RequestInfo>::new();
@@ -368,9 +405,17 @@ impl Inspection {
         }
         let mut waiters: Vec<_> = places.into_values().cloned().collect();
         waiters.sort_by_key(|waiter| waiter.ticket);
-        let unlisted = views.iter().map(|view| view.queue_length - view.waiters.len() as u64).max();
+        let unlisted = views
+            .iter()
+            .map(|view| view.queue_length - view.waiters.len() as u64)
+            .max();
         let queue_length = waiters.len() as u64 + unlisted.unwrap_or(0);
-        Self { holders, waiters, queue_length, nodes }
+        Self {
+            holders,
+            waiters,
+            queue_length,
+            nodes,
+        }
     }
 }
 
@@ -408,8 +453,9 @@ impl RequestInfo {
 
     /// When the request was made, by its client's clock. A holder may have got the lock much later.
     pub fn requested_at(&self) -> Option<SystemTime> {
-        SystemTime::UNIX_EPOCH
-            .checked_add(Duration::from_millis(Origin::of(&self.id)?.made.unix_millis))
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(
+            Origin::of(&self.id)?.made.unix_millis,
+        ))
     }
 
     /// The request's [`min_hold`](crate::LockRequest::min_hold), or zero. While that runs,
@@ -464,7 +510,10 @@ fn mode_of(id: &str) -> Mode {
     match uuid_of(id).map(|_| id::Kind::split(id).0) {
         None | Some(id::Kind::Exclusive) => Mode::Exclusive,
         Some(id::Kind::Shared) => Mode::Shared,
-        Some(id::Kind::Permit { weight, limit }) => Mode::Permits { count: weight, total: limit },
+        Some(id::Kind::Permit { weight, limit }) => Mode::Permits {
+            count: weight,
+            total: limit,
+        },
     }
 }
 
@@ -474,12 +523,17 @@ pub(crate) async fn inspect(
     resources: &[Resource],
 ) -> Result<Inspection, ErrorKind> {
     let reports = |node: Asked| {
-        let ask = |resource| node.clone().ask(Invocation::inspect(resource), codec::report);
+        let ask = |resource| {
+            node.clone()
+                .ask(Invocation::inspect(resource), codec::report)
+        };
         try_join_all(resources.iter().map(ask))
     };
     let nodes = table.nodes.iter().zip(ask_quorum(table, reports).await?);
     let views = nodes.map(|(node, reports)| {
-        let view = reports.map(Inspection::of_node).map_err(|cause| node.error(cause));
+        let view = reports
+            .map(Inspection::of_node)
+            .map_err(|cause| node.error(cause));
         (node.name().to_owned(), view)
     });
     Ok(Inspection::merge(table.quorum(), views.collect()))
@@ -515,8 +569,12 @@ where
     if table.is_stopped() {
         return Err(ErrorKind::Stopped);
     }
-    let asks =
-        join_all((0..table.nodes.len()).map(|index| ask(Asked { table: table.clone(), index })));
+    let asks = join_all((0..table.nodes.len()).map(|index| {
+        ask(Asked {
+            table: table.clone(),
+            index,
+        })
+    }));
     let (tell, told) = oneshot::channel();
     spawn(async move { drop(tell.send(asks.await)) });
     told.await.map_err(|_| ErrorKind::Stopped)
@@ -526,7 +584,11 @@ fn tally<T>(answers: &[Result<T, Cause>]) -> Tally {
     let failure =
         |(index, answer): (usize, &Result<T, Cause>)| Some((index, answer.as_ref().err()?.clone()));
     let failures: Vec<_> = answers.iter().enumerate().filter_map(failure).collect();
-    Tally { agreed: answers.len() - failures.len(), failures, open: Vec::new() }
+    Tally {
+        agreed: answers.len() - failures.len(),
+        failures,
+        open: Vec::new(),
+    }
 }
 
 /// One node of a client.
@@ -538,8 +600,17 @@ struct Asked {
 
 impl Asked {
     async fn ask<T>(self, call: Invocation, parse: codec::Parse<T>) -> Result<T, Cause> {
-        let Table { nodes, settings, clock, limits, .. } = &*self.table;
-        let (node, deadline) = (&nodes[self.index], clock.now().plus(settings.timing.node_timeout));
+        let Table {
+            nodes,
+            settings,
+            clock,
+            limits,
+            ..
+        } = &*self.table;
+        let (node, deadline) = (
+            &nodes[self.index],
+            clock.now().plus(settings.timing.node_timeout),
+        );
         let answer = node.call(node.status().session?.id, call, deadline).await;
         let answer = answer.and_then(|answers| parse(&answers));
         answer.inspect_err(|error| telemetry::call_failed(node.name(), error, limits, clock.now()))
@@ -550,12 +621,20 @@ impl Asked {
 async fn scan(node: Asked, caller: Weak<()>) -> Result<BTreeSet<String>, Cause> {
     let prefix = &node.table.settings.key_prefix;
     let ours = |key: String| {
-        let name = key.strip_suffix(SEMAPHORE).unwrap_or(&key).strip_prefix(prefix)?;
-        Resource::lock(prefix, name).is_ok().then(|| name.to_owned())
+        let name = key
+            .strip_suffix(SEMAPHORE)
+            .unwrap_or(&key)
+            .strip_prefix(prefix)?;
+        Resource::lock(prefix, name)
+            .is_ok()
+            .then(|| name.to_owned())
     };
     let (mut names, mut cursor) = (BTreeSet::new(), Some(0));
     while let Some(from) = cursor.filter(|_| caller.strong_count() > 0) {
-        let (keys, next) = node.clone().ask(Invocation::list(prefix, from), codec::page).await?;
+        let (keys, next) = node
+            .clone()
+            .ask(Invocation::list(prefix, from), codec::page)
+            .await?;
         names.extend(keys.into_iter().filter_map(ours));
         cursor = next;
     }

@@ -29,7 +29,10 @@ impl Health {
     /// This does not check that the user may access the locks' keys; `redlock-fifo doctor` does.
     pub fn is_ready(&self) -> bool {
         let has_quorum = |partition: &[NodeHealth]| {
-            partition.iter().filter(|node| node.problem.is_none()).count()
+            partition
+                .iter()
+                .filter(|node| node.problem.is_none())
+                .count()
                 >= Quorum::of(partition.len()).size()
         };
         self.closed.is_none() && self.nodes.chunks(self.nodes_per_partition).all(has_quorum)
@@ -95,7 +98,9 @@ impl fmt::Display for NodeHealth {
             None if self.is_polled => write!(f, "{}: connected, polled", self.name)?,
             None => write!(f, "{}: connected", self.name)?,
         }
-        self.recovery.iter().try_for_each(|recovery| write!(f, " (last failover: {recovery})"))
+        self.recovery
+            .iter()
+            .try_for_each(|recovery| write!(f, " (last failover: {recovery})"))
     }
 }
 

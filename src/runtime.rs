@@ -30,7 +30,9 @@ impl Clock {
     /// A clock that follows tokio's and starts now.
     #[cfg(feature = "test-util")]
     pub(crate) fn tokio() -> Self {
-        Self::Tokio { origin: instant_now() }
+        Self::Tokio {
+            origin: instant_now(),
+        }
     }
 
     pub(crate) fn now(&self) -> Time {
@@ -83,7 +85,9 @@ fn instant_now() -> Instant {
 
 #[allow(clippy::disallowed_methods)]
 fn unix_millis() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, as_millis)
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .map_or(0, as_millis)
 }
 
 /// How long before this machine's boot the clock's origin lies. A server may have been up for

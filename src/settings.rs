@@ -151,8 +151,15 @@ impl Settings {
                 "must be 1, because the hash tag in key_prefix puts all keys in one hash slot",
             );
         }
-        if self.client_name.as_ref().is_some_and(|name| !is_printable(name, MAX_CLIENT_NAME)) {
-            return refuse("client_name", "must have 1 to 128 bytes, and no control characters");
+        if self
+            .client_name
+            .as_ref()
+            .is_some_and(|name| !is_printable(name, MAX_CLIENT_NAME))
+        {
+            return refuse(
+                "client_name",
+                "must have 1 to 128 bytes, and no control characters",
+            );
         }
         Ok(())
     }
@@ -160,11 +167,14 @@ impl Settings {
     /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll
     /// takes `retry_delay` plus `fifo_retry_delay`.
     pub(crate) fn stall_timeout(&self) -> Option<Duration> {
-        self.fifo_retry_count.map(|polls| self.python_poll().saturating_mul(polls))
+        self.fifo_retry_count
+            .map(|polls| self.python_poll().saturating_mul(polls))
     }
 
     fn python_poll(&self) -> Duration {
-        self.timing.retry_delay.saturating_add(self.timing.fifo_retry_delay)
+        self.timing
+            .retry_delay
+            .saturating_add(self.timing.fifo_retry_delay)
     }
 }
 
@@ -180,12 +190,18 @@ pub struct Credentials {
 impl Credentials {
     /// Logs in as `username`.
     pub fn new(username: impl Into<String>, password: impl Into<String>) -> Self {
-        Self { username: Some(username.into()), password: password.into() }
+        Self {
+            username: Some(username.into()),
+            password: password.into(),
+        }
     }
 
     /// Logs in as the user in the node's URL, or as the default user if the URL names none.
     pub fn from_password(password: impl Into<String>) -> Self {
-        Self { username: None, password: password.into() }
+        Self {
+            username: None,
+            password: password.into(),
+        }
     }
 }
 
@@ -240,11 +256,17 @@ mod tests {
             ("retry_count", |c| c.retry_count = 0),
             ("fifo_retry_count", |c| c.fifo_retry_count = Some(0)),
             ("fifo_queue_length", |c| c.fifo_queue_length = Some(0)),
-            ("fifo_ephemeral_ttl", |c| c.timing.fifo_ephemeral_ttl = Duration::from_millis(2)),
+            ("fifo_ephemeral_ttl", |c| {
+                c.timing.fifo_ephemeral_ttl = Duration::from_millis(2)
+            }),
             ("node_timeout", |c| c.timing.node_timeout = Duration::ZERO),
-            ("clock_drift_factor", |c| c.timing.clock_drift_factor = f64::NAN),
+            ("clock_drift_factor", |c| {
+                c.timing.clock_drift_factor = f64::NAN
+            }),
             ("clock_drift_factor", |c| c.timing.clock_drift_factor = -0.1),
-            ("restart_grace", |c| c.timing.restart_grace = Duration::from_secs(1)),
+            ("restart_grace", |c| {
+                c.timing.restart_grace = Duration::from_secs(1)
+            }),
             ("max_hold", |c| c.max_hold = Some(Duration::ZERO)),
             ("client_name", |c| c.client_name = Some(String::new())),
             ("restart_grace", |c| c.timing.restart_grace = Duration::MAX),

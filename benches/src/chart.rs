@@ -13,10 +13,18 @@ const HEIGHT: f64 = 190.0;
 const BASE: f64 = 310.0;
 
 pub fn draw(fifo: &[Wait], rslock: &[Wait], duration: Duration) -> String {
-    let longest = fifo.iter().chain(rslock).map(|wait| wait.length).max().unwrap_or_default();
+    let longest = fifo
+        .iter()
+        .chain(rslock)
+        .map(|wait| wait.length)
+        .max()
+        .unwrap_or_default();
     let longest = longest.as_secs_f64() * 1e3;
     let steps = [10, 20, 50, 100, 200, 500, 1000];
-    let step = steps.into_iter().find(|&step| longest / f64::from(step) < 5.0).unwrap_or(1000);
+    let step = steps
+        .into_iter()
+        .find(|&step| longest / f64::from(step) < 5.0)
+        .unwrap_or(1000);
     let scale = HEIGHT / longest;
     let mut grid = String::new();
     for ms in (0..=longest as u32).step_by(step as usize) {
@@ -27,9 +35,22 @@ pub fn draw(fifo: &[Wait], rslock: &[Wait], duration: Duration) -> String {
 "##
         );
     }
-    let left =
-        panel(80, "redlock-fifo: first come, first served", "#0969da", fifo, duration, scale);
-    let right = panel(460, "rslock: the luckiest retry wins", "#bc4c00", rslock, duration, scale);
+    let left = panel(
+        80,
+        "redlock-fifo: first come, first served",
+        "#0969da",
+        fifo,
+        duration,
+        scale,
+    );
+    let right = panel(
+        460,
+        "rslock: the luckiest retry wins",
+        "#bc4c00",
+        rslock,
+        duration,
+        scale,
+    );
     format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" width="840" height="350" viewBox="0 0 840 350" font-family="Helvetica,Arial,sans-serif" font-size="13" fill="#57606a">
 <rect x=".5" y=".5" width="839" height="349" rx="8" fill="#fff" stroke="#d8dee4"/>
@@ -60,7 +81,10 @@ fn panel(
     let height = |length: Duration| length.as_secs_f64() * 1e3 * scale;
     let bar = |(column, &length)| format!("M{column}.5 0v-{:.1}", height(length));
     let bars: String = columns.iter().enumerate().map(bar).collect();
-    let peak = columns.iter().enumerate().max_by_key(|(_, length)| **length);
+    let peak = columns
+        .iter()
+        .enumerate()
+        .max_by_key(|(_, length)| **length);
     let (peak, &longest) = peak.expect("there are columns");
     let (top, label, longest) = (-height(longest), peak.clamp(70, WIDTH - 70), time(longest));
     let median = time(median(waits.iter().map(|wait| wait.length).collect()));

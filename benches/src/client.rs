@@ -45,8 +45,14 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub const LOCKS: [Self; 6] =
-        [Self::Fifo, Self::Rslock, Self::RedisLock, Self::Rlock, Self::Postgres, Self::Etcd];
+    pub const LOCKS: [Self; 6] = [
+        Self::Fifo,
+        Self::Rslock,
+        Self::RedisLock,
+        Self::Rlock,
+        Self::Postgres,
+        Self::Etcd,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -70,9 +76,16 @@ pub enum Client {
     Rslock(rslock::LockManager),
     RedisLock(Vec<Arc<Mutex<redis_027::aio::MultiplexedConnection>>>),
     Rlock(RLock, AcquireOptions),
-    Postgres { session: tokio_postgres::Client, lock: Statement, unlock: Statement },
+    Postgres {
+        session: tokio_postgres::Client,
+        lock: Statement,
+        unlock: Statement,
+    },
     Etcd(Etcd),
-    Floor { nodes: Vec<MultiplexedConnection>, script: String },
+    Floor {
+        nodes: Vec<MultiplexedConnection>,
+        script: String,
+    },
 }
 
 /// One acquisition.
@@ -97,14 +110,19 @@ impl Client {
                 let (config, mut nodes) = (config.set_response_timeout(NODE_TIMEOUT), Vec::new());
                 for url in urls {
                     let client = redis_027::Client::open(url)?;
-                    let node = client.get_multiplexed_async_connection_with_config(&config).await?;
+                    let node = client
+                        .get_multiplexed_async_connection_with_config(&config)
+                        .await?;
                     nodes.push(Arc::new(Mutex::new(node)));
                 }
                 Self::RedisLock(nodes)
             }
             Kind::Rlock => {
                 let manager = ConnectionManager::new(redis_client(ports[0])?).await?;
-                let options = AcquireOptions::builder().retry_interval(RETRY).ttl(TTL).build()?;
+                let options = AcquireOptions::builder()
+                    .retry_interval(RETRY)
+                    .ttl(TTL)
+                    .build()?;
                 Self::Rlock(RLock::with_connection_manager(manager).await?, options)
             }
             Kind::Postgres => {
@@ -113,16 +131,25 @@ impl Client {
                 tokio::spawn(driver);
                 let lock = session.prepare("SELECT pg_advisory_lock($1)").await?;
                 let unlock = session.prepare("SELECT pg_advisory_unlock($1)").await?;
-                Self::Postgres { session, lock, unlock }
+                Self::Postgres {
+                    session,
+                    lock,
+                    unlock,
+                }
             }
             Kind::Etcd => Self::Etcd(Etcd::connect(ports[0]).await?),
             Kind::Floor => {
                 let (mut nodes, mut script) = (Vec::new(), String::new());
                 for port in ports {
-                    let mut node = redis_client(port)?.get_multiplexed_async_connection().await?;
+                    let mut node = redis_client(port)?
+                        .get_multiplexed_async_connection()
+                        .await?;
                     let mut load = redis::cmd("SCRIPT");
-                    script =
-                        load.arg("LOAD").arg(COMPARE_AND_DELETE).query_async(&mut node).await?;
+                    script = load
+                        .arg("LOAD")
+                        .arg(COMPARE_AND_DELETE)
+                        .query_async(&mut node)
+                        .await?;
                     nodes.push(node);
                 }
                 Self::Floor { nodes, script }
@@ -142,10 +169,17 @@ impl Client {
                 let lock = manager.lock(name.as_str(), TTL).await?;
                 let granted = work(duration).await;
                 manager.unlock(&lock).await;
-                Cycle { granted, released: Ok(()) }
+                Cycle {
+                    granted,
+                    released: Ok(()),
+                }
             }
             Self::RedisLock(nodes) => {
-                let options = LockAcrossOptions { ttl: TTL, retry: RETRY, duration: Duration::MAX };
+                let options = LockAcrossOptions {
+                    ttl: TTL,
+                    retry: RETRY,
+                    duration: Duration::MAX,
+                };
                 // `lock_across` drops the work's result if the release fails.
                 let (send, granted) = tokio::sync::oneshot::channel();
                 let work = async move { send.send(work(duration).await) };
@@ -154,10 +188,16 @@ impl Client {
                 Cycle::new(granted.await?, outcome)
             }
             Self::Rlock(client, options) => {
-                let mut guard = client.acquire_mutex_with_options(name, options.clone()).await?;
+                let mut guard = client
+                    .acquire_mutex_with_options(name, options.clone())
+                    .await?;
                 Cycle::new(work(duration).await, guard.release().await)
             }
-            Self::Postgres { session, lock, unlock } => {
+            Self::Postgres {
+                session,
+                lock,
+                unlock,
+            } => {
                 session.execute(lock, &[&id]).await?;
                 Cycle::new(work(duration).await, session.execute(unlock, &[&id]).await)
             }
@@ -167,7 +207,11 @@ impl Client {
             }
             Self::Floor { nodes, script } => {
                 let (mut set, mut delete) = (redis::cmd("SET"), redis::cmd("EVALSHA"));
-                set.arg(&name).arg("owner").arg("NX").arg("EX").arg(TTL.as_secs());
+                set.arg(&name)
+                    .arg("owner")
+                    .arg("NX")
+                    .arg("EX")
+                    .arg(TTL.as_secs());
                 delete.arg(script).arg(1).arg(&name).arg("owner");
                 send_to_all(nodes, &set).await?;
                 Cycle::new(work(duration).await, send_to_all(nodes, &delete).await)
@@ -181,7 +225,10 @@ impl Cycle {
     where
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        Self { granted, released: released.map(drop).map_err(Into::into) }
+        Self {
+            granted,
+            released: released.map(drop).map_err(Into::into),
+        }
     }
 }
 
@@ -191,7 +238,9 @@ pub fn url(port: u16) -> String {
 
 pub fn redis_client(port: u16) -> Result<redis::Client> {
     let settings = TcpSettings::default().set_nodelay(true);
-    Ok(redis::Client::open(url(port).into_connection_info()?.set_tcp_settings(settings))?)
+    Ok(redis::Client::open(
+        url(port).into_connection_info()?.set_tcp_settings(settings),
+    )?)
 }
 
 /// Lets `duration` pass, and returns when it began. A thread sleeps, because Tokio's timer would

@@ -24,8 +24,13 @@ impl Etcd {
         stream.set_nodelay(true)?;
         let (connection, driver) = h2::client::handshake(stream).await?;
         tokio::spawn(driver);
-        let mut etcd = Self { connection, lease: Vec::new() };
-        let grant = etcd.call("etcdserverpb.Lease/LeaseGrant", varint(1, &LEASE_TTL)).await?;
+        let mut etcd = Self {
+            connection,
+            lease: Vec::new(),
+        };
+        let grant = etcd
+            .call("etcdserverpb.Lease/LeaseGrant", varint(1, &LEASE_TTL))
+            .await?;
         etcd.lease = field(&grant, 2)?.to_vec();
         Ok(etcd)
     }
@@ -37,20 +42,31 @@ impl Etcd {
     }
 
     pub async fn unlock(&self, key: &[u8]) -> Result<()> {
-        self.call("v3lockpb.Lock/Unlock", short_bytes(1, key)).await.map(drop)
+        self.call("v3lockpb.Lock/Unlock", short_bytes(1, key))
+            .await
+            .map(drop)
     }
 
     pub async fn is_leader(&self) -> Result<bool> {
-        let status = self.call("etcdserverpb.Maintenance/Status", Vec::new()).await?;
+        let status = self
+            .call("etcdserverpb.Maintenance/Status", Vec::new())
+            .await?;
         let (member, leader) = (field(field(&status, 1)?, 2)?, field(&status, 4)?);
         Ok(member == leader)
     }
 
     async fn call(&self, method: &str, message: Vec<u8>) -> Result<Vec<u8>> {
         let request = http::Request::post(format!("http://etcd/{method}"));
-        let request = request.header("content-type", "application/grpc").header("te", "trailers");
+        let request = request
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
         // A gRPC message follows a compression flag and its length.
-        let frame = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat();
+        let frame = [
+            &[0][..],
+            &u32::try_from(message.len())?.to_be_bytes(),
+            &message,
+        ]
+        .concat();
         let mut connection = self.connection.clone().ready().await?;
         let (response, mut stream) = connection.send_request(request.body(())?, false)?;
         stream.send_data(frame.into(), true)?;
@@ -82,7 +98,10 @@ fn short_bytes(number: u8, bytes: &[u8]) -> Vec<u8> {
 fn field(mut message: &[u8], number: u8) -> Result<&[u8]> {
     while let [tag, rest @ ..] = message {
         let value_and_rest = match (tag & 7, rest) {
-            (0, _) => rest.iter().position(|byte| *byte < 0x80).map(|last| rest.split_at(last + 1)),
+            (0, _) => rest
+                .iter()
+                .position(|byte| *byte < 0x80)
+                .map(|last| rest.split_at(last + 1)),
             (2, [length @ ..0x80, rest @ ..]) => rest.split_at_checked(usize::from(*length)),
             _ => None,
         };

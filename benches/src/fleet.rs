@@ -23,8 +23,11 @@ const PERIOD: Duration = Duration::from_secs(10);
 const MEASURED: Duration = Duration::from_secs(20);
 
 /// The counters in `INFO` for the table's columns.
-const COUNTERS: [&str; 3] =
-    ["total_commands_processed", "total_connections_received", "master_repl_offset"];
+const COUNTERS: [&str; 3] = [
+    "total_commands_processed",
+    "total_connections_received",
+    "master_repl_offset",
+];
 
 pub async fn fleet() -> Result<String> {
     let (mut rows, mut failover) = (Vec::new(), String::new());
@@ -33,13 +36,19 @@ pub async fn fleet() -> Result<String> {
         pair.attached().await?;
         let fleet = Fleet::of_pair(&pair, size as usize).await?;
         sleep(MATURE).await;
-        rows.push(format!("{size} | idle | {}", per_second(&pair.primary).await?));
+        rows.push(format!(
+            "{size} | idle | {}",
+            per_second(&pair.primary).await?
+        ));
         let mut work = JoinSet::new();
         for (index, client) in (0..).zip(&fleet.clients) {
             work.spawn(take_locks(client.clone(), index, PERIOD * index / size));
         }
         sleep(PERIOD).await;
-        rows.push(format!("{size} | active | {}", per_second(&pair.primary).await?));
+        rows.push(format!(
+            "{size} | active | {}",
+            per_second(&pair.primary).await?
+        ));
         if size == 1000 {
             failover = fleet.measure("`FAILOVER`", pair.hand_over()).await?;
         }
@@ -55,7 +64,13 @@ pub async fn fleet() -> Result<String> {
         &rows,
     );
     let about = "The same traffic as in the table of recoveries runs beside these clients.";
-    Ok(load + &section("A failover with 1,000 active clients", about, COLUMNS, &[failover]))
+    Ok(load
+        + &section(
+            "A failover with 1,000 active clients",
+            about,
+            COLUMNS,
+            &[failover],
+        ))
 }
 
 async fn take_locks(client: FifoRedlock, index: u32, offset: Duration) {
@@ -69,12 +84,22 @@ async fn take_locks(client: FifoRedlock, index: u32, offset: Duration) {
 async fn per_second(server: &Server) -> Result<String> {
     let before = counters(server)?;
     sleep(MEASURED).await;
-    let rates = counters(server)?.into_iter().zip(before).map(|(after, before)| after - before);
+    let rates = counters(server)?
+        .into_iter()
+        .zip(before)
+        .map(|(after, before)| after - before);
     Ok(Vec::from_iter(rates.map(|it| format!("{:.1}", it / MEASURED.as_secs_f64()))).join(" | "))
 }
 
 fn counters(server: &Server) -> Result<Vec<f64>> {
     let info = server.text(&["INFO"]);
-    let read = |name| info.lines().find_map(|it| it.strip_prefix(name)?[1..].parse().ok());
-    Ok(COUNTERS.into_iter().map(read).collect::<Option<_>>().ok_or("INFO lacks a counter")?)
+    let read = |name| {
+        info.lines()
+            .find_map(|it| it.strip_prefix(name)?[1..].parse().ok())
+    };
+    Ok(COUNTERS
+        .into_iter()
+        .map(read)
+        .collect::<Option<_>>()
+        .ok_or("INFO lacks a counter")?)
 }

@@ -77,7 +77,9 @@ async fn measure(
     let memory = resident_megabytes()? - idle_memory;
     let gaps = traffic.longest_gaps();
     let [plain, fresh, busy] = [gaps.plain, gaps.fresh, gaps.busy].map(time);
-    Ok(format!("{name} | {rate:.0} | {memory:.0} MB | {plain} | {fresh} | {busy}"))
+    Ok(format!(
+        "{name} | {rate:.0} | {memory:.0} MB | {plain} | {fresh} | {busy}"
+    ))
 }
 
 async fn take_names(client: FifoRedlock, cycles: Arc<AtomicU64>) {
@@ -93,6 +95,9 @@ async fn take_names(client: FifoRedlock, cycles: Arc<AtomicU64>) {
 fn resident_megabytes() -> Result<f64> {
     let status = fs::read_to_string("/proc/self/status")?;
     let field = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kilobytes = field.ok_or("the status lacks VmRSS")?.trim().trim_end_matches(" kB");
+    let kilobytes = field
+        .ok_or("the status lacks VmRSS")?
+        .trim()
+        .trim_end_matches(" kB");
     Ok(kilobytes.parse::<f64>()? / 1000.0)
 }

@@ -9,7 +9,10 @@
 //! It needs `redis-server`, and leaves PostgreSQL and etcd out if they are not installed. `publish`
 //! takes half an hour, and needs them both, and `valgrind` too.
 
-#![allow(clippy::disallowed_methods, reason = "a benchmark reads the real clock")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark reads the real clock"
+)]
 
 mod billing;
 mod chart;
@@ -69,7 +72,9 @@ fn main() -> ExitCode {
         _ => Ok(()),
     };
 
-    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    let Err(error) = outcome else {
+        return ExitCode::SUCCESS;
+    };
     eprintln!("{error}");
     ExitCode::FAILURE
 }
@@ -94,7 +99,9 @@ async fn publish() -> Result<()> {
     }
 
     let results = measure(&ALL_WORKLOADS).await?;
-    let chart = results.chart.ok_or("no chart, because one of its two subjects failed")?;
+    let chart = results
+        .chart
+        .ok_or("no chart, because one of its two subjects failed")?;
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"));
     fs::write(directory.join("results.md"), results.page)?;
     fs::write(directory.join("waits.svg"), chart)?;
@@ -103,7 +110,10 @@ async fn publish() -> Result<()> {
 
 /// Cargo merges the features of all selected packages, and only the tests turn TLS on.
 fn has_features_of_the_tests() -> bool {
-    FifoRedlock::builder().nodes("rediss://127.0.0.1:1").connect_lazy().is_ok()
+    FifoRedlock::builder()
+        .nodes("rediss://127.0.0.1:1")
+        .connect_lazy()
+        .is_ok()
 }
 
 struct Results {
@@ -113,7 +123,10 @@ struct Results {
 
 /// Runs the workloads, and prints the table of each.
 async fn measure(workloads: &[&str]) -> Result<Results> {
-    let mut results = Results { page: header().await?, chart: None };
+    let mut results = Results {
+        page: header().await?,
+        chart: None,
+    };
     print!("{}", results.page);
 
     for workload in workloads {
@@ -154,8 +167,16 @@ async fn header() -> Result<String> {
         }
     }
 
-    let crates = ["redlock-fifo", "rslock", "redis-lock", "rlock", "tokio-postgres"];
-    let crates = crates.map(|name| format!("{name} {}", locked_version(name))).join(", ");
+    let crates = [
+        "redlock-fifo",
+        "rslock",
+        "redis-lock",
+        "rlock",
+        "tokio-postgres",
+    ];
+    let crates = crates
+        .map(|name| format!("{name} {}", locked_version(name)))
+        .join(", ");
     let rustc = servers::version("rustc", "rustup")?;
     let cpu = cpu_model();
     let cores = thread::available_parallelism()?;
@@ -182,7 +203,9 @@ async fn header() -> Result<String> {
 
 fn cpu_model() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let model = cpus
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     model.map_or(env::consts::ARCH, |(_, name)| name).to_owned()
 }
 

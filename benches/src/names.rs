@@ -22,7 +22,13 @@ use crate::{
     workloads::section,
 };
 
-const KINDS: [Kind; 5] = [Kind::Fifo, Kind::Rslock, Kind::RedisLock, Kind::Rlock, Kind::Floor];
+const KINDS: [Kind; 5] = [
+    Kind::Fifo,
+    Kind::Rslock,
+    Kind::RedisLock,
+    Kind::Rlock,
+    Kind::Floor,
+];
 
 /// Subjects take turns, so that a busy moment of the machine does not hit only one.
 const ROUNDS: u32 = 4;
@@ -39,8 +45,12 @@ struct Usage {
 
 impl Usage {
     fn of(servers: &[&Server], names: &AtomicI64) -> Self {
-        let sum =
-            |field| servers.iter().filter_map(|it| it.info(field).parse::<f64>().ok()).sum::<f64>();
+        let sum = |field| {
+            servers
+                .iter()
+                .filter_map(|it| it.info(field).parse::<f64>().ok())
+                .sum::<f64>()
+        };
         let own = clock_gettime(ClockId::ProcessCPUTime);
         Self {
             cycles: names.load(Ordering::Relaxed) as f64,
@@ -90,8 +100,9 @@ impl Usage {
 
 pub async fn names() -> Result<String> {
     let mut rows = Vec::new();
-    for (nodes, tasks) in
-        [1, 3].into_iter().flat_map(|nodes| [1, 16, 256].map(|tasks| (nodes, tasks)))
+    for (nodes, tasks) in [1, 3]
+        .into_iter()
+        .flat_map(|nodes| [1, 16, 256].map(|tasks| (nodes, tasks)))
     {
         let mut runs = Vec::new();
         for kind in KINDS.into_iter().filter(|kind| kind.runs_on(nodes)) {
@@ -101,14 +112,20 @@ pub async fn names() -> Result<String> {
         }
         for _ in 0..ROUNDS {
             for (_, client, servers, usage) in &mut runs {
-                usage.add_turn(client, &Vec::from_iter(&*servers), tasks).await?;
+                usage
+                    .add_turn(client, &Vec::from_iter(&*servers), tasks)
+                    .await?;
             }
         }
         for (kind, _, servers, usage) in runs {
-            let (client, server) =
-                (usage.each(usage.client_seconds), usage.each(usage.server_seconds) / nodes as f64);
-            let (bytes, left) =
-                (usage.bytes / usage.cycles / nodes as f64, servers[0].number(&["DBSIZE"]));
+            let (client, server) = (
+                usage.each(usage.client_seconds),
+                usage.each(usage.server_seconds) / nodes as f64,
+            );
+            let (bytes, left) = (
+                usage.bytes / usage.cycles / nodes as f64,
+                servers[0].number(&["DBSIZE"]),
+            );
             let (name, rate) = (kind.name(), usage.rate());
             rows.push(format!("{nodes} | {tasks} | {name} | {rate:.0} | {client:.1} | {server:.1} | {bytes:.0} | {left}"));
         }
@@ -124,8 +141,12 @@ pub async fn shards() -> Result<String> {
     let mut rows = Vec::new();
     for shards in 1..=3 {
         let cluster = Cluster::start(shards).await;
-        let builder = FifoRedlock::builder().nodes([cluster.shards[0].primary.url()]).partitions(6);
-        let client = Arc::new(Client::Fifo(builder.restart_grace(Duration::ZERO).connect().await?));
+        let builder = FifoRedlock::builder()
+            .nodes([cluster.shards[0].primary.url()])
+            .partitions(6);
+        let client = Arc::new(Client::Fifo(
+            builder.restart_grace(Duration::ZERO).connect().await?,
+        ));
         let primaries = Vec::from_iter(cluster.shards.iter().map(|shard| &shard.primary));
         // The first turn opens the partitions.
         Usage::default().add_turn(&client, &primaries, 256).await?;
@@ -134,7 +155,11 @@ pub async fn shards() -> Result<String> {
             usage.add_turn(&client, &primaries, 256).await?;
         }
         let each = usage.each(usage.server_seconds) / shards as f64;
-        rows.push(format!("{shards} | {:.0} | {each:.1} | {:.0}", usage.rate(), 1e6 / each));
+        rows.push(format!(
+            "{shards} | {:.0} | {each:.1} | {:.0}",
+            usage.rate(),
+            1e6 / each
+        ));
     }
     let about = "256 tasks lock new names on a cluster with six partitions, and a replica for each shard. All processes share \
                  this machine, so the last column shows what the primaries could carry with a core each.";
@@ -150,16 +175,26 @@ pub async fn instructions() -> Result<String> {
     for tasks in [1, 64] {
         for kind in [Kind::Fifo, Kind::Rslock, Kind::Floor] {
             // The difference between two runs leaves out the start and the end.
-            let (short, long) =
-                (count(kind, tasks, CYCLES).await?, count(kind, tasks, 3 * CYCLES).await?);
+            let (short, long) = (
+                count(kind, tasks, CYCLES).await?,
+                count(kind, tasks, 3 * CYCLES).await?,
+            );
             let [client, server] =
                 [0, 1].map(|side| (long[side] - short[side]) / (2 * CYCLES) as f64 / 1e3);
-            rows.push(format!("{tasks} | {} | {client:.1} | {server:.1}", kind.name()));
+            rows.push(format!(
+                "{tasks} | {} | {client:.1} | {server:.1}",
+                kind.name()
+            ));
         }
     }
     let about = "Thousands of instructions for a cycle on one node, counted by `valgrind --tool=callgrind`. The tasks run in \
                  step, so redlock-fifo sends their commands in one call.";
-    Ok(section("Instructions", about, "tasks | lock | client | server", &rows))
+    Ok(section(
+        "Instructions",
+        about,
+        "tasks | lock | client | server",
+        &rows,
+    ))
 }
 
 /// The instructions of a client that runs [`cycles`], and of its server.
@@ -177,13 +212,26 @@ async fn count(kind: Kind, tasks: usize, cycles: usize) -> Result<[f64; 2]> {
         command.stdout(Stdio::null());
         command
     });
-    server.args(["redis-server", "--save", "", "--hz", "1", "--port", &port.to_string()]);
-    let mut server =
-        server.spawn().map_err(|_| "cannot run valgrind; try `apt-get install valgrind`")?;
+    server.args([
+        "redis-server",
+        "--save",
+        "",
+        "--hz",
+        "1",
+        "--port",
+        &port.to_string(),
+    ]);
+    let mut server = server
+        .spawn()
+        .map_err(|_| "cannot run valgrind; try `apt-get install valgrind`")?;
     let connect = || redis_client(port).ok()?.get_connection().ok();
     until("the server did not start", async || connect().is_some()).await?;
-    let numbers =
-        [KINDS.iter().position(|it| *it == kind).unwrap_or(0), port.into(), tasks, cycles];
+    let numbers = [
+        KINDS.iter().position(|it| *it == kind).unwrap_or(0),
+        port.into(),
+        tasks,
+        cycles,
+    ];
     let status = client
         .arg(env::current_exe()?)
         .arg("cycles")
@@ -192,8 +240,11 @@ async fn count(kind: Kind, tasks: usize, cycles: usize) -> Result<[f64; 2]> {
     let _ = redis::cmd("SHUTDOWN").exec(&mut connect().ok_or("the server has ended")?);
     server.wait()?;
     let totals = files.map(|file| {
-        let text = fs::read_to_string(&file).ok().filter(|_| fs::remove_file(&file).is_ok())?;
-        text.lines().find_map(|line| line.strip_prefix("totals: ")?.parse().ok())
+        let text = fs::read_to_string(&file)
+            .ok()
+            .filter(|_| fs::remove_file(&file).is_ok())?;
+        text.lines()
+            .find_map(|line| line.strip_prefix("totals: ")?.parse().ok())
     });
     match (status?.success(), totals) {
         (true, [Some(client), Some(server)]) => Ok([client, server]),
@@ -204,15 +255,20 @@ async fn count(kind: Kind, tasks: usize, cycles: usize) -> Result<[f64; 2]> {
 /// The program whose instructions are counted. Its arguments are those that [`count`] passes.
 #[tokio::main(flavor = "current_thread")]
 pub async fn cycles(args: &[&str]) -> Result<()> {
-    let numbers =
-        args.iter().map(|it| it.parse()).collect::<std::result::Result<Vec<usize>, _>>()?;
+    let numbers = args
+        .iter()
+        .map(|it| it.parse())
+        .collect::<std::result::Result<Vec<usize>, _>>()?;
     let [kind, port, tasks, cycles] = numbers[..] else {
         return Err("four numbers are needed".into());
     };
     let client = Arc::new(Client::connect(KINDS[kind], vec![port.try_into()?]).await?);
     let task = |(first, client): (usize, Arc<Client>)| async move {
         for name in (first..cycles).step_by(tasks) {
-            client.cycle(name.try_into()?, Duration::ZERO).await?.released?;
+            client
+                .cycle(name.try_into()?, Duration::ZERO)
+                .await?
+                .released?;
         }
         Result::Ok(())
     };

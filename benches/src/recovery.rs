@@ -62,10 +62,16 @@ async fn behind_an_address() -> Result<Vec<String>> {
     let quick_crash = pairs[2].crash(Duration::from_millis(3500));
     let slow_crash = pairs[3].crash(Duration::from_secs(13));
     Ok(vec![
-        fleets[0].measure("`FAILOVER`", pairs[0].hand_over()).await?,
+        fleets[0]
+            .measure("`FAILOVER`", pairs[0].hand_over())
+            .await?,
         fleets[1].measure(maintenance, pairs[1].replace()).await?,
-        fleets[2].measure("a crash, promoted after 3.5 s", quick_crash).await?,
-        fleets[3].measure("a crash, promoted after 13 s", slow_crash).await?,
+        fleets[2]
+            .measure("a crash, promoted after 3.5 s", quick_crash)
+            .await?,
+        fleets[3]
+            .measure("a crash, promoted after 13 s", slow_crash)
+            .await?,
     ])
 }
 
@@ -79,12 +85,18 @@ async fn under_sentinel() -> Result<Vec<String>> {
     let crash = infallible(groups[1].crash());
     Ok(vec![
         fleets[0].measure("`SENTINEL FAILOVER`", planned).await?,
-        fleets[1].measure("a crash under Sentinel, `down-after` 1 s", crash).await?,
+        fleets[1]
+            .measure("a crash under Sentinel, `down-after` 1 s", crash)
+            .await?,
     ])
 }
 
 async fn in_a_cluster() -> Result<Vec<String>> {
-    let clusters = [Cluster::start(3).await, Cluster::start(3).await, Cluster::start(3).await];
+    let clusters = [
+        Cluster::start(3).await,
+        Cluster::start(3).await,
+        Cluster::start(3).await,
+    ];
     let fleets = try_join_all(clusters.iter().map(Fleet::of_cluster)).await?;
     sleep(MATURE).await;
 
@@ -96,7 +108,12 @@ async fn in_a_cluster() -> Result<Vec<String>> {
 
     let record = clusters[2].record();
     let (from, to) = clusters[2].shard_of(&record);
-    let slot_move = infallible(move_slot(&record, &from.primary, &to.primary, Duration::ZERO));
+    let slot_move = infallible(move_slot(
+        &record,
+        &from.primary,
+        &to.primary,
+        Duration::ZERO,
+    ));
 
     Ok(vec![
         fleets[0].measure("`CLUSTER FAILOVER`", planned).await?,
@@ -120,12 +137,20 @@ impl Fleet {
     pub async fn of_pair(pair: &Pair, size: usize) -> Result<Self> {
         let port = pair.address.port;
         let clients = connect(&url(port), size).await?;
-        Ok(Self { clients, route: Route::Address { port } })
+        Ok(Self {
+            clients,
+            route: Route::Address { port },
+        })
     }
 
     async fn of_group(group: &Group) -> Result<Self> {
         let clients = connect(&group.url(), CLIENTS).await?;
-        Ok(Self { clients, route: Route::Sentinel { port: group.sentinels[0].port() } })
+        Ok(Self {
+            clients,
+            route: Route::Sentinel {
+                port: group.sentinels[0].port(),
+            },
+        })
     }
 
     async fn of_cluster(cluster: &Cluster) -> Result<Self> {
@@ -133,7 +158,10 @@ impl Fleet {
         let ports = cluster.members().map(Server::port).collect();
         // The record's hash tag puts this key into the locks' hash slot.
         let key = format!("{}:plain", cluster.record());
-        Ok(Self { clients, route: Route::Cluster { ports, key } })
+        Ok(Self {
+            clients,
+            route: Route::Cluster { ports, key },
+        })
     }
 
     /// Plays `event`, which ends when the new primary is reachable. Returns a row of [`COLUMNS`].
@@ -166,7 +194,9 @@ impl Fleet {
         let order = kept_or_lost(tokens.is_sorted());
 
         let [plain, fresh, busy] = [gaps.plain, gaps.fresh, gaps.busy].map(time);
-        Ok(format!("{name} | {plain} | {fresh} | {busy} | {lease} | {order}"))
+        Ok(format!(
+            "{name} | {plain} | {fresh} | {busy} | {lease} | {order}"
+        ))
     }
 }
 

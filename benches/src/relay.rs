@@ -37,7 +37,10 @@ impl Relay {
     pub fn to(port: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let target = Arc::new(AtomicU16::new(port));
-        let relay = Self { port: listener.local_addr().expect("bound").port(), target };
+        let relay = Self {
+            port: listener.local_addr().expect("bound").port(),
+            target,
+        };
         let target = relay.target.clone();
         thread::spawn(move || {
             while let port @ 1.. = target.load(Ordering::SeqCst) {
@@ -78,14 +81,21 @@ impl Link {
     /// Waits for input or the next delivery, and handles it.
     fn step(&mut self, listener: &TcpListener, port: u16) {
         let mut sockets = vec![PollFd::new(listener, PollFlags::IN)];
-        sockets.extend(self.lanes.iter().map(|[from, _]| PollFd::new(from, PollFlags::IN)));
+        sockets.extend(
+            self.lanes
+                .iter()
+                .map(|[from, _]| PollFd::new(from, PollFlags::IN)),
+        );
         let timeout = self.in_flight.front().and_then(|(due, ..)| {
             Timespec::try_from(due.saturating_duration_since(Instant::now() + self.lateness)).ok()
         });
         // After an interruption no socket is marked as ready.
         let _ = poll(&mut sockets, timeout.as_ref());
         let due = Instant::now() + DELAY;
-        let ready: Vec<_> = sockets.iter().map(|socket| !socket.revents().is_empty()).collect();
+        let ready: Vec<_> = sockets
+            .iter()
+            .map(|socket| !socket.revents().is_empty())
+            .collect();
 
         let mut is_readable = ready[1..].iter();
         self.lanes.retain(|[from, to]| {
@@ -94,7 +104,8 @@ impl Link {
             }
             let mut buffer = [0; 1 << 14];
             let length = (&**from).read(&mut buffer).unwrap_or(0);
-            self.in_flight.push_back((due, to.clone(), buffer[..length].to_vec()));
+            self.in_flight
+                .push_back((due, to.clone(), buffer[..length].to_vec()));
             length > 0
         });
         if ready[0]
@@ -103,7 +114,8 @@ impl Link {
         {
             let _ = (client.set_nodelay(true), server.set_nodelay(true));
             let (client, server) = (Rc::new(client), Rc::new(server));
-            self.lanes.extend([[client.clone(), server.clone()], [server, client]]);
+            self.lanes
+                .extend([[client.clone(), server.clone()], [server, client]]);
         }
         self.deliver();
     }

@@ -60,7 +60,10 @@ pub struct Node {
 enum Process {
     Redis(Server),
     /// The second field is the address at which etcd's other members reach this one.
-    Other(Daemon, #[expect(dead_code, reason = "keeps the relay running")] Option<Address>),
+    Other(
+        Daemon,
+        #[expect(dead_code, reason = "keeps the relay running")] Option<Address>,
+    ),
 }
 
 impl Node {
@@ -88,7 +91,10 @@ struct Address {
 impl Address {
     fn of(port: u16, network: Network) -> Self {
         let relay = (network == Network::Relay).then(|| Relay::to(port));
-        Self { port: relay.as_ref().map_or(port, |relay| relay.port), _relay: relay }
+        Self {
+            port: relay.as_ref().map_or(port, |relay| relay.port),
+            _relay: relay,
+        }
     }
 }
 
@@ -105,11 +111,18 @@ impl Pair {
         let replica = Server::start_tcp(&[]);
         let port = primary.port();
         replica.command(&["REPLICAOF", "127.0.0.1", &port.to_string()]);
-        Self { address: Relay::to(port), primary, replica }
+        Self {
+            address: Relay::to(port),
+            primary,
+            replica,
+        }
     }
 
     pub async fn attached(&self) -> Result<()> {
-        until("the replica did not attach", async || self.replica_says("link_status:up")).await
+        until("the replica did not attach", async || {
+            self.replica_says("link_status:up")
+        })
+        .await
     }
 
     /// Kills the primary, and promotes the replica after `outage`.
@@ -128,7 +141,10 @@ impl Pair {
         self.replica.follow(&self.primary).await;
         sleep(Duration::from_secs(3)).await;
         self.primary.command(&["FAILOVER"]);
-        until("the replica was not promoted", async || self.replica_says("role:master")).await?;
+        until("the replica was not promoted", async || {
+            self.replica_says("role:master")
+        })
+        .await?;
         self.primary.kill();
         self.address.point_to(self.replica.port());
         Ok(())
@@ -136,7 +152,10 @@ impl Pair {
 
     pub async fn hand_over(&self) -> Result<()> {
         self.primary.command(&["FAILOVER"]);
-        until("the replica was not promoted", async || self.replica_says("role:master")).await?;
+        until("the replica was not promoted", async || {
+            self.replica_says("role:master")
+        })
+        .await?;
         self.address.point_to(self.replica.port());
         Ok(())
     }
@@ -149,7 +168,10 @@ impl Pair {
 fn redis(network: Network) -> Node {
     let server = Server::start_tcp(&[]);
     let port = server.port();
-    Node { process: Process::Redis(server), address: Address::of(port, network) }
+    Node {
+        process: Process::Redis(server),
+        address: Address::of(port, network),
+    }
 }
 
 async fn postgres(network: Network) -> Result<Node> {
@@ -162,8 +184,13 @@ async fn postgres(network: Network) -> Result<Node> {
     // After SIGKILL, PostgreSQL would leave its shared memory behind.
     let daemon = Daemon::start(&script, "QUIT", port)?;
     let is_up = async || Client::connect(Kind::Postgres, vec![port]).await.is_ok();
-    until("PostgreSQL did not start", is_up).await.map_err(|error| daemon.explain(&error))?;
-    Ok(Node { process: Process::Other(daemon, None), address: Address::of(port, network) })
+    until("PostgreSQL did not start", is_up)
+        .await
+        .map_err(|error| daemon.explain(&error))?;
+    Ok(Node {
+        process: Process::Other(daemon, None),
+        address: Address::of(port, network),
+    })
 }
 
 async fn etcd(members: usize, network: Network) -> Result<Vec<Node>> {
@@ -188,10 +215,22 @@ async fn etcd(members: usize, network: Network) -> Result<Vec<Node>> {
     let mut nodes = Vec::new();
     for (port, daemon, peer) in started {
         let is_up = async || Etcd::connect(port).await.is_ok();
-        until("etcd did not start", is_up).await.map_err(|error| daemon.explain(&error))?;
-        let place = if Etcd::connect(port).await?.is_leader().await? { 0 } else { nodes.len() };
+        until("etcd did not start", is_up)
+            .await
+            .map_err(|error| daemon.explain(&error))?;
+        let place = if Etcd::connect(port).await?.is_leader().await? {
+            0
+        } else {
+            nodes.len()
+        };
         let process = Process::Other(daemon, Some(peer));
-        nodes.insert(place, Node { process, address: Address::of(port, network) });
+        nodes.insert(
+            place,
+            Node {
+                process,
+                address: Address::of(port, network),
+            },
+        );
     }
     Ok(nodes)
 }
@@ -213,23 +252,38 @@ impl Daemon {
             "({script}) </dev/null >log 2>&1 & echo $!; cat; kill -{stop_signal} $!; wait; rm -r \"$0\""
         );
         let mut shell = Command::new("sh");
-        shell.args(["-c", &script]).arg(&directory).current_dir(&directory).process_group(0);
+        shell
+            .args(["-c", &script])
+            .arg(&directory)
+            .current_dir(&directory)
+            .process_group(0);
         // PostgreSQL refuses to run as root.
         if fs::metadata(&directory)?.uid() == 0 {
             chown(&directory, Some(NOBODY), Some(NOBODY))?;
             shell.uid(NOBODY).gid(NOBODY);
         }
-        let mut shell =
-            shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let mut shell = shell
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()?;
         let mut pid = String::new();
         BufReader::new(shell.stdout.take().expect("piped")).read_line(&mut pid)?;
-        Ok(Self { shell, pid, directory })
+        Ok(Self {
+            shell,
+            pid,
+            directory,
+        })
     }
 
     fn signal(&self, signal: &str) {
-        let kill =
-            Command::new("sh").args(["-c", &format!("kill -{signal} {}", self.pid)]).status();
-        assert!(kill.is_ok_and(|status| status.success()), "{signal} was not delivered");
+        let kill = Command::new("sh")
+            .args(["-c", &format!("kill -{signal} {}", self.pid)])
+            .status();
+        assert!(
+            kill.is_ok_and(|status| status.success()),
+            "{signal} was not delivered"
+        );
     }
 
     fn explain(&self, error: &impl std::fmt::Display) -> String {
@@ -247,9 +301,15 @@ impl Drop for Daemon {
 
 /// Finds one of PostgreSQL's programs, which Debian keeps out of `PATH`.
 fn postgres_program(name: &str) -> PathBuf {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let versions = fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
     let programs = versions.map(|version| version.path().join("bin").join(name));
-    programs.filter(|program| program.exists()).max().unwrap_or_else(|| name.into())
+    programs
+        .filter(|program| program.exists())
+        .max()
+        .unwrap_or_else(|| name.into())
 }
 
 /// The version of the server that a kind of lock runs on, or how to install that server.
@@ -266,7 +326,11 @@ pub fn server_version(kind: Kind) -> Result<String> {
 
 /// Those of `kinds` whose servers are installed.
 pub fn installed(kinds: &[Kind]) -> Vec<Kind> {
-    kinds.iter().copied().filter(|kind| server_version(*kind).is_ok()).collect()
+    kinds
+        .iter()
+        .copied()
+        .filter(|kind| server_version(*kind).is_ok())
+        .collect()
 }
 
 /// The version number of `program`, or an error that names its Debian `package`.
@@ -276,14 +340,19 @@ pub fn version(program: impl AsRef<OsStr>, package: &str) -> Result<String> {
         return Err(format!("cannot run {program}; try `apt-get install {package}`").into());
     };
     let text = String::from_utf8(output.stdout)?;
-    let number = text.split([' ', '=', '\n']).find(|word| word.starts_with(char::is_numeric));
+    let number = text
+        .split([' ', '=', '\n'])
+        .find(|word| word.starts_with(char::is_numeric));
     Ok(number.unwrap_or("?").to_owned())
 }
 
 /// Waits until `condition` holds, or fails with `complaint` after a minute.
 pub async fn until(complaint: &str, condition: impl AsyncFn() -> bool) -> Result<()> {
     let end = Instant::now() + Duration::from_secs(60);
-    while !tokio::time::timeout_at(end.into(), condition()).await.unwrap_or(false) {
+    while !tokio::time::timeout_at(end.into(), condition())
+        .await
+        .unwrap_or(false)
+    {
         if Instant::now() >= end {
             return Err(complaint.into());
         }

@@ -75,7 +75,12 @@ impl Traffic {
             busy.push(progress);
         }
 
-        Self { _tasks: tasks, plain, fresh, busy }
+        Self {
+            _tasks: tasks,
+            plain,
+            fresh,
+            busy,
+        }
     }
 
     pub fn longest_gaps(&self) -> Gaps {
@@ -99,7 +104,10 @@ struct Successes {
 
 impl Progress {
     fn new() -> Self {
-        let successes = Successes { last: Instant::now(), longest_gap: Duration::ZERO };
+        let successes = Successes {
+            last: Instant::now(),
+            longest_gap: Duration::ZERO,
+        };
         Self(Arc::new(Mutex::new(successes)))
     }
 
@@ -131,7 +139,12 @@ async fn take_in_turn(client: FifoRedlock, name: &'static str, progress: Progres
 
 async fn take_fresh_names(client: FifoRedlock, progress: Progress) {
     for number in 0_u64.. {
-        if client.lock(format!("fresh:{number}"), TTL).wait_forever().await.is_ok() {
+        if client
+            .lock(format!("fresh:{number}"), TTL)
+            .wait_forever()
+            .await
+            .is_ok()
+        {
             progress.note_success();
         }
         sleep(INTERVAL).await;
@@ -150,9 +163,15 @@ async fn write_plainly(route: Route, progress: Progress) {
 }
 
 async fn write_until_error(port: u16, key: &str, progress: &Progress) -> Result<()> {
-    let mut connection = redis_client(port)?.get_multiplexed_async_connection().await?;
+    let mut connection = redis_client(port)?
+        .get_multiplexed_async_connection()
+        .await?;
     loop {
-        redis::cmd("SET").arg(key).arg("value").exec_async(&mut connection).await?;
+        redis::cmd("SET")
+            .arg(key)
+            .arg("value")
+            .exec_async(&mut connection)
+            .await?;
         progress.note_success();
         sleep(INTERVAL).await;
     }

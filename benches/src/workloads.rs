@@ -84,7 +84,9 @@ async fn free_medians(
     prepare();
     for round in 1..=rounds {
         for (subject, run) in subjects.iter().zip(&mut runs) {
-            let Ok((client, times, remark)) = run else { continue };
+            let Ok((client, times, remark)) = run else {
+                continue;
+            };
             let (client, mut times, mut remark) = (client.clone(), std::mem::take(times), *remark);
             let cycles = async move {
                 let began = Instant::now();
@@ -100,9 +102,12 @@ async fn free_medians(
             *run = guarded(subject.kind, turn + TIMEOUT, cycles).await;
         }
     }
-    let cells =
-        runs.into_iter().map(|run| run.map(|(_, times, remark)| time(median(times)) + remark));
-    cells.map(|cell| cell.unwrap_or_else(String::from)).collect()
+    let cells = runs
+        .into_iter()
+        .map(|run| run.map(|(_, times, remark)| time(median(times)) + remark));
+    cells
+        .map(|cell| cell.unwrap_or_else(String::from))
+        .collect()
 }
 
 /// One request in the contended run.
@@ -133,7 +138,11 @@ pub async fn contention() -> Result<(String, Option<String>)> {
     }
 
     let figures = |waits: &Vec<Wait>| {
-        let holders: Vec<_> = waits.iter().filter(|it| it.is_granted).map(|it| it.task).collect();
+        let holders: Vec<_> = waits
+            .iter()
+            .filter(|it| it.is_granted)
+            .map(|it| it.task)
+            .collect();
         let handoffs = holders.windows(2).filter(|pair| pair[0] != pair[1]).count();
         let [acquisitions, handoffs] =
             [holders.len(), handoffs].map(|count| count as f64 / (TURN * ROUNDS).as_secs_f64());
@@ -145,8 +154,14 @@ pub async fn contention() -> Result<(String, Option<String>)> {
         )
     };
     let row = |(subject, run): (&Subject, &Outcome<_>)| {
-        let figures = run.as_ref().map_or_else(|word| format!("{word} | | |"), figures);
-        format!("{} | {} | {figures}", subject.kind.name(), subject.nodes.len())
+        let figures = run
+            .as_ref()
+            .map_or_else(|word| format!("{word} | | |"), figures);
+        format!(
+            "{} | {} | {figures}",
+            subject.kind.name(),
+            subject.nodes.len()
+        )
     };
     let rows: Vec<_> = subjects.iter().zip(&runs).map(row).collect();
     let about = format!(
@@ -175,14 +190,21 @@ async fn contend(kind: Kind, ports: Vec<u16>, round: u32, turn: Duration) -> Res
         let mut waits = Vec::new();
         while let Some(asked) = Some(Instant::now()).filter(|now| *now < end) {
             // The extra time lets the last holder report its grant.
-            let cycle =
-                timeout_at((end + NODE_TIMEOUT).into(), client.cycle(1 + i64::from(round), WORK));
+            let cycle = timeout_at(
+                (end + NODE_TIMEOUT).into(),
+                client.cycle(1 + i64::from(round), WORK),
+            );
             let granted = match cycle.await.ok().transpose()? {
                 Some(cycle) => cycle.released.map(|()| cycle.granted.min(end))?,
                 None => end,
             };
             let (ended, length) = (turn * round + (granted - began), granted - asked);
-            waits.push(Wait { task, ended, length, is_granted: granted < end });
+            waits.push(Wait {
+                task,
+                ended,
+                length,
+                is_granted: granted < end,
+            });
         }
         Result::Ok(waits)
     };
@@ -198,7 +220,10 @@ pub async fn queue() -> Result<String> {
     let mut rows = Vec::new();
     for (waiters, ttl) in [(100_000, 10_000), (10_000, 1000), (3000, 200)] {
         let ttl = Duration::from_millis(ttl);
-        rows.push(format!("{waiters} | {ttl:?} | {}", long_queue(waiters, ttl).await?));
+        rows.push(format!(
+            "{waiters} | {ttl:?} | {}",
+            long_queue(waiters, ttl).await?
+        ));
     }
     let about = "One client with the default settings puts all waiters in the queue at once, on one server without the relay. \
                  The queue stands for 3 s, and then each waiter releases at once. Meanwhile the same client holds \
@@ -216,9 +241,17 @@ async fn long_queue(waiters: usize, ttl: Duration) -> Result<String> {
     let tries = tokio::spawn({
         let (client, other, mut slowest) = (client.clone(), other.lease(), Duration::ZERO);
         async move {
-            while timeout(Duration::from_millis(10), other.lost()).await.is_err() {
+            while timeout(Duration::from_millis(10), other.lost())
+                .await
+                .is_err()
+            {
                 let asked = Instant::now();
-                drop(client.try_lock("free", TTL).await?.ok_or("a free lock was refused")?);
+                drop(
+                    client
+                        .try_lock("free", TTL)
+                        .await?
+                        .ok_or("a free lock was refused")?,
+                );
                 slowest = slowest.max(asked.elapsed());
             }
             Result::Ok(slowest)
@@ -229,18 +262,28 @@ async fn long_queue(waiters: usize, ttl: Duration) -> Result<String> {
         let mut request = client.lock("line", ttl);
         // The first poll fixes the order.
         assert!((&mut request).now_or_never().is_none());
-        turns.push(tokio::spawn(request.map(|guard| guard.ok().map(|it| it.fencing_token()))));
+        turns.push(tokio::spawn(
+            request.map(|guard| guard.ok().map(|it| it.fencing_token())),
+        ));
     }
     sleep(Duration::from_secs(3)).await;
     let released = Instant::now();
     holder.release().await?;
     let tokens = try_join_all(turns).await?;
     let rate = waiters as f64 / released.elapsed().as_secs_f64();
-    let in_order =
-        tokens.iter().scan(None, |last, token| Some(*token > std::mem::replace(last, *token)));
+    let in_order = tokens.iter().scan(None, |last, token| {
+        Some(*token > std::mem::replace(last, *token))
+    });
     let in_order = in_order.filter(|is_in_order| *is_in_order).count();
-    let lease = if other.release().await.is_ok() { "kept" } else { "lost" };
-    Ok(format!("{in_order} | {rate:.0} | {lease} | {}", time(tries.await??)))
+    let lease = if other.release().await.is_ok() {
+        "kept"
+    } else {
+        "lost"
+    };
+    Ok(format!(
+        "{in_order} | {rate:.0} | {lease} | {}",
+        time(tries.await??)
+    ))
 }
 
 pub async fn permits() -> Result<String> {
@@ -270,13 +313,21 @@ pub async fn permits() -> Result<String> {
         let began = Instant::now() + Duration::from_secs(1);
         let tasks = (0..PERMITS).map(|_| tokio::spawn(task(semaphore.clone(), began)));
         let held: Duration = try_join_all(tasks).await?.into_iter().sum::<Result<_>>()?;
-        rows.push(format!("redlock-fifo | {nodes} | {:.0}", held.div_duration_f64(DURATION)));
+        rows.push(format!(
+            "redlock-fifo | {nodes} | {:.0}",
+            held.div_duration_f64(DURATION)
+        ));
     }
     let about = format!(
         "{PERMITS} tasks share one client and a semaphore of {PERMITS} permits. Each holds a permit for {HOLD:?} and \
          asks again at once. The other subjects have no semaphore."
     );
-    Ok(section("Permits", &about, "semaphore | nodes | mean permits in use", &rows))
+    Ok(section(
+        "Permits",
+        &about,
+        "semaphore | nodes | mean permits in use",
+        &rows,
+    ))
 }
 
 pub async fn failover() -> Result<String> {
@@ -286,7 +337,10 @@ pub async fn failover() -> Result<String> {
     let _members = try_join_all([connect(&planned), connect(&crashing)]).await?;
     sleep(MATURE).await;
     let mut rows = Vec::new();
-    for kind in installed(&Kind::LOCKS).into_iter().filter(|kind| kind.runs_on(3)) {
+    for kind in installed(&Kind::LOCKS)
+        .into_iter()
+        .filter(|kind| kind.runs_on(3))
+    {
         let mut subject = Subject::start(kind, 3, Network::Relay).await?;
         // etcd's leader becomes the last node, so the client connects to a member that survives.
         subject.nodes.rotate_left(1);
@@ -294,7 +348,11 @@ pub async fn failover() -> Result<String> {
             subject.nodes[2].kill();
             Ok(())
         };
-        let victim = if kind == Kind::Etcd { "the leader of three" } else { "one of three nodes" };
+        let victim = if kind == Kind::Etcd {
+            "the leader of three"
+        } else {
+            "one of three nodes"
+        };
         let gap = gap(kind, subject.ports(), kill).await?;
         rows.push(format!("{} | {victim} is killed | {gap}", kind.name()));
     }
@@ -304,13 +362,20 @@ pub async fn failover() -> Result<String> {
     ));
     let crash = crashing.crash(Duration::ZERO);
     let pause = gap(Kind::Fifo, vec![crashing.address.port], crash).await?;
-    rows.push(format!("redlock-fifo | a primary is killed, and its replica promoted | {pause}"));
+    rows.push(format!(
+        "redlock-fifo | a primary is killed, and its replica promoted | {pause}"
+    ));
     let about = format!(
         "One task holds a lock for {WORK:?} at a time, and asks again after any error. The table shows the longest time \
          between two acquisitions, which is a few milliseconds without a fault. etcd's client uses a follower here, and \
          abandons an attempt after {NODE_TIMEOUT:?}. The replica is promoted at once, and the relay's address follows it."
     );
-    Ok(section("A failover", &about, "lock | event | longest gap", &rows))
+    Ok(section(
+        "A failover",
+        &about,
+        "lock | event | longest gap",
+        &rows,
+    ))
 }
 
 /// The longest time without an acquisition, from `fault` until the lock has worked again for a
@@ -325,7 +390,11 @@ async fn gap(
         Err(word) => return Ok(word.to_owned()),
     };
     // etcd would take 7 s to fail a request that its dead leader had received.
-    let limit = if kind == Kind::Etcd { NODE_TIMEOUT } else { Duration::MAX };
+    let limit = if kind == Kind::Etcd {
+        NODE_TIMEOUT
+    } else {
+        Duration::MAX
+    };
     let grants = Arc::new(Mutex::new(vec![Instant::now()]));
     let log = grants.clone();
     let task = tokio::spawn(async move {
@@ -343,14 +412,23 @@ async fn gap(
     let settled = Instant::now() + Duration::from_secs(3);
     let recovery = until("hangs", async || grants().last() > Some(&settled)).await;
     task.abort();
-    let longest = grants()[first..].windows(2).map(|pair| pair[1] - pair[0]).max();
-    Ok(recovery.map_or_else(|word| word.to_string(), |()| time(longest.unwrap_or_default())))
+    let longest = grants()[first..]
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .max();
+    Ok(recovery.map_or_else(
+        |word| word.to_string(),
+        |()| time(longest.unwrap_or_default()),
+    ))
 }
 
 /// Starts those of `kinds` that are installed, and can run on so many nodes.
 async fn start(kinds: &[Kind], nodes: usize, network: Network) -> Result<Vec<Subject>> {
     let mut subjects = Vec::new();
-    for kind in installed(kinds).into_iter().filter(|kind| kind.runs_on(nodes)) {
+    for kind in installed(kinds)
+        .into_iter()
+        .filter(|kind| kind.runs_on(nodes))
+    {
         subjects.push(Subject::start(kind, nodes, network).await?);
     }
     Ok(subjects)

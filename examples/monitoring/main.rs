@@ -24,9 +24,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     keep_busy(&redlock, 3, 100, |redlock| redlock.lock("invoices", TTL));
     keep_busy(&redlock, 1, 10_000, |redlock| redlock.lock("report", TTL));
-    keep_busy(&redlock, 3, 1200, |redlock| redlock.lock("catalog", TTL).shared());
+    keep_busy(&redlock, 3, 1200, |redlock| {
+        redlock.lock("catalog", TTL).shared()
+    });
     keep_busy(&redlock, 1, 300, |redlock| redlock.lock("catalog", TTL));
-    keep_busy(&redlock, 4, 700, |redlock| redlock.semaphore("uploads", 2).acquire(TTL));
+    keep_busy(&redlock, 4, 700, |redlock| {
+        redlock.semaphore("uploads", 2).acquire(TTL)
+    });
 
     let address = env::var("METRICS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:9464".to_owned());
     let listener = TcpListener::bind(address).await?;
@@ -36,7 +40,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn install_recorder() -> Result<PrometheusHandle, BuildError> {
-    let seconds = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 120.0, 600.0];
+    let seconds = [
+        0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 120.0, 600.0,
+    ];
     let waiters = [0.0, 1.0, 3.0, 10.0, 30.0, 100.0, 1000.0];
     let margins = [0.15, 0.33, 0.5, 0.65];
     PrometheusBuilder::new()

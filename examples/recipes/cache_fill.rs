@@ -32,7 +32,10 @@ async fn fill(cache: &Cache, key: &str) -> Result<String> {
 type Cache = Mutex<HashMap<String, String>>;
 async fn compute(key: &str) -> Result<String> {
     ensure!(!key.is_empty(), "there is no such entry");
-    Ok(format!("{key} as of {:?}", std::time::UNIX_EPOCH.elapsed()?))
+    Ok(format!(
+        "{key} as of {:?}",
+        std::time::UNIX_EPOCH.elapsed()?
+    ))
 }
 
 /// Ten callers miss the same entry, and all get the first one's value.
@@ -40,7 +43,11 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     use crate::stage::{shut_down_client, spawnable};
 
     let cache = Cache::default();
-    assert!(cached(&shut_down_client().await?, &cache, "prices").await.is_err());
+    assert!(
+        cached(&shut_down_client().await?, &cache, "prices")
+            .await
+            .is_err()
+    );
     assert!(cached(redlock, &cache, "").await.is_err());
 
     let callers = (0..10).map(|_| spawnable(cached(redlock, &cache, "prices")));

@@ -30,7 +30,9 @@ async fn post_deploy(
 }
 
 async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<()> {
-    let lock = redlock.lock("deploy", Duration::from_secs(10)).wait_forever();
+    let lock = redlock
+        .lock("deploy", Duration::from_secs(10))
+        .wait_forever();
     let mut ticket = lock.enqueue().await?;
     let mut positions = ticket.positions();
     let guard = loop {
@@ -51,10 +53,17 @@ async fn deploy(_fencing_token: u64) -> Result<()> {
 pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     use crate::stage::{Events, shut_down_client};
 
-    assert!(deploy_in_turn(&shut_down_client().await?, |_| {}).await.is_err());
+    assert!(
+        deploy_in_turn(&shut_down_client().await?, |_| {})
+            .await
+            .is_err()
+    );
 
     let first = redlock.lock("deploy", Duration::from_secs(10)).await?;
-    let mut ticket = redlock.lock("deploy", Duration::from_secs(10)).enqueue().await?;
+    let mut ticket = redlock
+        .lock("deploy", Duration::from_secs(10))
+        .enqueue()
+        .await?;
     let routes = axum::Router::new().route("/deploy", axum::routing::post(post_deploy));
     let mut events = Events::post(routes.with_state(redlock.clone()), "/deploy").await?;
     assert_eq!(events.next().await?, "1 ahead");

@@ -34,7 +34,11 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
 
     let ttl = Duration::from_secs(2);
     let mut rows = 0;
-    assert!(import(&shut_down_client().await?, ttl, &mut rows).await.is_err());
+    assert!(
+        import(&shut_down_client().await?, ttl, &mut rows)
+            .await
+            .is_err()
+    );
 
     let job = spawnable(import(redlock, ttl, &mut rows));
     let operator = async {
@@ -45,7 +49,9 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     let (imported, revoked) = tokio::join!(job, operator);
     revoked?;
 
-    let error = imported.expect_err("the lease was revoked").downcast::<Error>()?;
+    let error = imported
+        .expect_err("the lease was revoked")
+        .downcast::<Error>()?;
     assert_eq!(*error.kind(), ErrorKind::Lost(LeaseLost::Revoked));
     assert!((1..10_000).contains(&rows));
     println!("the lease was lost, and the job stopped after {rows} of 10,000 rows");

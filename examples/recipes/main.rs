@@ -20,8 +20,15 @@ use std::{env, time::Duration};
 use anyhow::{Result, bail};
 use redlock_fifo::FifoRedlock;
 
-const RECIPES: [&str; 7] =
-    ["cache_fill", "deploy_queue", "long_job", "permits", "readme", "serverless", "transfer"];
+const RECIPES: [&str; 7] = [
+    "cache_fill",
+    "deploy_queue",
+    "long_job",
+    "permits",
+    "readme",
+    "serverless",
+    "transfer",
+];
 
 #[tokio::main]
 async fn main() -> Result<()> {

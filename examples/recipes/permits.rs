@@ -11,7 +11,9 @@ async fn with_scratch_space<T>(
     job: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let disk = redlock.semaphore("scratch-disk", 100);
-    let request = disk.acquire_many(gigabytes, Duration::from_secs(10)).wait_forever();
+    let request = disk
+        .acquire_many(gigabytes, Duration::from_secs(10))
+        .wait_forever();
     request.run(|_lease| job).await?
 }
 
@@ -21,14 +23,21 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
 
     use crate::stage::{shut_down_client, spawnable, until, until_waiting};
 
-    assert!(with_scratch_space(&shut_down_client().await?, 1, async { Ok(()) }).await.is_err());
+    assert!(
+        with_scratch_space(&shut_down_client().await?, 1, async { Ok(()) })
+            .await
+            .is_err()
+    );
 
     let started = Mutex::new(Vec::new());
     let may_finish = watch::Sender::new(false);
     let job = async |gigabytes| {
         let work = async {
             started.lock().await.push(gigabytes);
-            may_finish.subscribe().wait_for(|may_finish| *may_finish).await?;
+            may_finish
+                .subscribe()
+                .wait_for(|may_finish| *may_finish)
+                .await?;
             Ok(())
         };
         spawnable(with_scratch_space(redlock, gigabytes, work)).await
@@ -39,12 +48,19 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
         until("two jobs run", async || Ok(started.lock().await.len() == 2)).await?;
         assert_eq!(disk.available().await?, 10);
 
-        let mut large = disk.acquire_many(95, Duration::from_secs(10)).enqueue().await?;
+        let mut large = disk
+            .acquire_many(95, Duration::from_secs(10))
+            .enqueue()
+            .await?;
         let admit_large = async {
             until_waiting(redlock, "scratch-disk", 2).await?;
             may_finish.send_replace(true);
             let _space = large.acquire().await?;
-            assert_eq!(*started.lock().await, [45, 45], "the small job waits its turn");
+            assert_eq!(
+                *started.lock().await,
+                [45, 45],
+                "the small job waits its turn"
+            );
             Ok(())
         };
         tokio::try_join!(job(10), admit_large)

@@ -23,7 +23,9 @@ struct App {
 }
 
 async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
-    let request = app.redlock.lock(format!("invoice:{id}"), Duration::from_secs(10));
+    let request = app
+        .redlock
+        .lock(format!("invoice:{id}"), Duration::from_secs(10));
     let guard = tokio::select! {
         outcome = request => outcome,
         // Dropping the request gives up its place in the queue.
@@ -61,12 +63,21 @@ async fn charge(invoice: u64) -> io::Result<()> {
 pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
     let stopping = CancellationToken::new();
     let call = |redlock: &FifoRedlock, invoice| {
-        let app = App { redlock: redlock.clone(), stopping: stopping.clone() };
+        let app = App {
+            redlock: redlock.clone(),
+            stopping: stopping.clone(),
+        };
         tokio::spawn(pay(State(app), Path(invoice)))
     };
 
-    assert_eq!(call(redlock, DECLINED_INVOICE).await?, StatusCode::PAYMENT_REQUIRED);
-    assert_eq!(call(&shut_down_client().await?, 1).await?, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(
+        call(redlock, DECLINED_INVOICE).await?,
+        StatusCode::PAYMENT_REQUIRED
+    );
+    assert_eq!(
+        call(&shut_down_client().await?, 1).await?,
+        StatusCode::SERVICE_UNAVAILABLE
+    );
 
     // The first caller hangs up during its payment, which goes through all the same.
     let slow_bank = BANK.lock().await;

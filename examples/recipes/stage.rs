@@ -26,7 +26,12 @@ pub(crate) fn spawnable<F: Future + Send>(recipe: F) -> F {
 pub(crate) async fn revoke(redlock: &FifoRedlock, name: &str) -> Result<()> {
     let lock = redlock.admin().inspect(name).await?;
     let holder = lock.holders().first().context("the lock is not held")?;
-    assert!(redlock.admin().revoke(name, holder.id(), Handoff::Now).await?);
+    assert!(
+        redlock
+            .admin()
+            .revoke(name, holder.id(), Handoff::Now)
+            .await?
+    );
     Ok(())
 }
 
@@ -36,7 +41,11 @@ pub(crate) async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: us
         let lock = redlock.admin().inspect(name).await?;
         Ok(!lock.holders().is_empty() && lock.waiters().len() == waiters)
     };
-    until(&format!("`{name}` has a holder and {waiters} waiters"), has_them).await
+    until(
+        &format!("`{name}` has a holder and {waiters} waiters"),
+        has_them,
+    )
+    .await
 }
 
 pub(crate) async fn until(what: &str, mut is_so: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
@@ -60,7 +69,9 @@ impl Events {
         tokio::spawn(axum::serve(listener, routes).into_future());
 
         let mut stream = TcpStream::connect(address).await?;
-        stream.write_all(format!("POST {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+        stream
+            .write_all(format!("POST {path} HTTP/1.0\r\n\r\n").as_bytes())
+            .await?;
         Ok(Self(BufReader::new(stream).lines()))
     }
 

@@ -27,9 +27,17 @@ struct Bank(Mutex<HashMap<String, i64>>);
 
 impl Bank {
     async fn book(&self, account: &str, sum: i64, _fencing_token: u64) -> Result<()> {
-        let balance = *self.0.lock().await.get(account).context("there is no such account")?;
+        let balance = *self
+            .0
+            .lock()
+            .await
+            .get(account)
+            .context("there is no such account")?;
         tokio::time::sleep(Duration::from_millis(1)).await;
-        self.0.lock().await.insert(account.to_owned(), balance + sum);
+        self.0
+            .lock()
+            .await
+            .insert(account.to_owned(), balance + sum);
         Ok(())
     }
 }
@@ -40,7 +48,11 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
 
     let balances = |alice, bob| HashMap::from([("alice".into(), alice), ("bob".into(), bob)]);
     let bank = Bank(Mutex::new(balances(100, 100)));
-    assert!(transfer(&shut_down_client().await?, &bank, "alice", "bob", 1).await.is_err());
+    assert!(
+        transfer(&shut_down_client().await?, &bank, "alice", "bob", 1)
+            .await
+            .is_err()
+    );
     assert!(transfer(redlock, &bank, "nobody", "bob", 1).await.is_err());
 
     let mut transfers = Vec::new();

@@ -87,8 +87,10 @@ impl Builder {
                 match url::parse(url) {
                     Ok(source) => self.sources.push(source),
                     Err(reason) => {
-                        let reason =
-                            format!("has an invalid URL for node {}: {reason}", self.sources.len());
+                        let reason = format!(
+                            "has an invalid URL for node {}: {reason}",
+                            self.sources.len()
+                        );
                         self = self.refuse("nodes", &reason);
                     }
                 }
@@ -445,14 +447,20 @@ impl Builder {
 
     /// The name of the client's connections.
     pub(crate) fn label(&self) -> String {
-        let names = self.sources.iter().enumerate().map(|(index, source)| source.name(index));
+        let names = self
+            .sources
+            .iter()
+            .enumerate()
+            .map(|(index, source)| source.name(index));
         label(&self.settings(), names.collect())
     }
 
     /// The settings, with the defaults that depend on the nodes.
     fn settings(&self) -> Settings {
-        let (mut settings, is_local) =
-            (self.settings.clone(), self.sources.iter().all(Target::is_local));
+        let (mut settings, is_local) = (
+            self.settings.clone(),
+            self.sources.iter().all(Target::is_local),
+        );
         #[cfg(feature = "test-util")]
         let is_local = is_local || self.memory.is_some();
         if is_local {
@@ -463,7 +471,8 @@ impl Builder {
 
     /// Makes `connect` fail.
     pub(crate) fn refuse(mut self, setting: &'static str, reason: &str) -> Self {
-        self.refused.get_or_insert(BuildError::invalid(setting, reason));
+        self.refused
+            .get_or_insert(BuildError::invalid(setting, reason));
         self
     }
 
@@ -477,10 +486,20 @@ impl Builder {
             return Err(BuildError::invalid("nodes", reason));
         }
         #[cfg(feature = "tls")]
-        tls::validate(&self.settings.tls, self.sources.iter().any(Target::is_encrypted))?;
+        tls::validate(
+            &self.settings.tls,
+            self.sources.iter().any(Target::is_encrypted),
+        )?;
         #[cfg(feature = "test-util")]
-        if self.memory.as_ref().is_some_and(|it| it.urls().len() != self.sources.len()) {
-            return Err(BuildError::invalid("memory", "cannot be mixed with other nodes"));
+        if self
+            .memory
+            .as_ref()
+            .is_some_and(|it| it.urls().len() != self.sources.len())
+        {
+            return Err(BuildError::invalid(
+                "memory",
+                "cannot be mixed with other nodes",
+            ));
         }
         if self.sources.is_empty() {
             return Err(BuildError::invalid("nodes", "is empty"));
@@ -502,11 +521,17 @@ impl Builder {
         let open = |partition| {
             let mut known = first.table.known();
             let opened = self.open(partition, &Arc::new(known_servers.for_another_partition()));
-            known.update(opened.status(), first.table.clock.now(), &first.table.settings.timing);
+            known.update(
+                opened.status(),
+                first.table.clock.now(),
+                &first.table.settings.timing,
+            );
             opened.start(known)
         };
         let others = (1..self.settings.partitions).map(open).collect();
-        FifoRedlock { client: Arc::new(Client::new(first, others)) }
+        FifoRedlock {
+            client: Arc::new(Client::new(first, others)),
+        }
     }
 
     /// Begins to connect to the nodes of a partition.
@@ -520,7 +545,9 @@ impl Builder {
         let now = opened.context.clock.now();
         for (index, source) in self.sources.iter().cloned().enumerate() {
             let context = opened.context_of(index, &source);
-            opened.nodes.push(Node::open(source, context, known_servers.clone(), now));
+            opened
+                .nodes
+                .push(Node::open(source, context, known_servers.clone(), now));
         }
         opened
     }
@@ -568,7 +595,9 @@ impl<T: AsRef<str>> sealed::Urls<String> for T {
 
 impl<T: IntoIterator<Item: AsRef<str>>> sealed::Urls<Vec<String>> for T {
     fn into_urls(self) -> Vec<String> {
-        self.into_iter().map(|url| url.as_ref().to_owned()).collect()
+        self.into_iter()
+            .map(|url| url.as_ref().to_owned())
+            .collect()
     }
 }
 
@@ -585,7 +614,10 @@ impl Opened {
         let name = settings.client_name.clone().unwrap_or_else(default_name);
         let (id, (inbox, pushes)) = (ClientId::new(Rng.uuid(), &name), Inbox::new());
         let (settings, channel, label) = (
-            Arc::new(Settings { client_name: Some(name), ..settings.clone() }),
+            Arc::new(Settings {
+                client_name: Some(name),
+                ..settings.clone()
+            }),
             id.channel().into(),
             label.into(),
         );
@@ -603,12 +635,21 @@ impl Opened {
             #[cfg(feature = "test-util")]
             transport: None,
         };
-        Self { nodes: Vec::new(), context, id, pushes }
+        Self {
+            nodes: Vec::new(),
+            context,
+            id,
+            pushes,
+        }
     }
 
     /// The context of the node that has this `index` in the client's list.
     fn context_of(&self, index: usize, target: &Target) -> Context {
-        Context { index, node: target.name(index).into(), ..self.context.clone() }
+        Context {
+            index,
+            node: target.name(index).into(),
+            ..self.context.clone()
+        }
     }
 
     fn status(&self) -> Vec<Status> {
@@ -618,7 +659,12 @@ impl Opened {
     /// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other
     /// nodes. Waits longer if their replies decide whether the restart grace applies (R5).
     async fn greet(self) -> Result<Driver, BuildError> {
-        let Context { clock, settings, inbox, .. } = &self.context;
+        let Context {
+            clock,
+            settings,
+            inbox,
+            ..
+        } = &self.context;
         let (mut known, since) = (Nodes::new(self.status(), &settings.timing), clock.now());
         let (limit, mut last_call) = (since.plus(settings.connect_timeout), None);
         loop {
@@ -645,10 +691,14 @@ impl Opened {
                     return Ok(self.start(known));
                 }
             } else if limit <= now {
-                return Err(BuildError::Unreachable { waited: now.since(since), failures });
+                return Err(BuildError::Unreachable {
+                    waited: now.since(since),
+                    failures,
+                });
             }
-            let next =
-                last_call.filter(|last_call| *last_call > now).map_or(limit, |it| it.min(limit));
+            let next = last_call
+                .filter(|last_call| *last_call > now)
+                .map_or(limit, |it| it.min(limit));
             tokio::select! {
                 biased;
                 () = inbox.notify.notified() => {}
@@ -688,7 +738,10 @@ fn refuse_twins(sources: &[Target]) -> Result<(), BuildError> {
 /// Host name and process id.
 fn default_name() -> String {
     #[cfg(unix)]
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
     #[cfg(not(unix))]
     let host = std::env::var("COMPUTERNAME").unwrap_or_default();
     let host: String = host.chars().filter(|c| !c.is_control()).take(100).collect();

@@ -71,7 +71,9 @@ impl<'de> Visitor<'de> for TableVisitor {
     }
 
     fn visit_str<E: Error>(self, _: &str) -> Result<Config, E> {
-        Err(E::custom("expected a table with the key `nodes`, not a string"))
+        Err(E::custom(
+            "expected a table with the key `nodes`, not a string",
+        ))
     }
 }
 
@@ -108,8 +110,10 @@ impl From<Config> for Builder {
         };
         let builder = match (config.username, config.password) {
             (user, Some(Password::Text(password))) => {
-                let login =
-                    Credentials { username: user.filter(|name| !name.is_empty()), password };
+                let login = Credentials {
+                    username: user.filter(|name| !name.is_empty()),
+                    password,
+                };
                 builder.credentials(move |_node| login.clone())
             }
             (Some(_), None) => builder.refuse("username", "needs a password"),
@@ -118,7 +122,11 @@ impl From<Config> for Builder {
         builder
             .with(config.client_name, Self::client_name)
             .with(config.key_prefix, Self::key_prefix)
-            .duration("connect_timeout", config.connect_timeout, Self::connect_timeout)
+            .duration(
+                "connect_timeout",
+                config.connect_timeout,
+                Self::connect_timeout,
+            )
             .duration("wait_timeout", config.wait_timeout, Self::wait_timeout)
             .duration("max_hold", config.max_hold, Self::max_hold)
             .duration("node_timeout", config.node_timeout, Self::node_timeout)
@@ -129,10 +137,26 @@ impl From<Config> for Builder {
             .with(config.clock_drift_factor, Self::clock_drift_factor)
             .with(config.retry_count, Self::retry_count)
             .duration("retry_delay", config.retry_delay, Self::retry_delay)
-            .count("fifo_retry_count", config.fifo_retry_count, Self::fifo_retry_count)
-            .duration("fifo_retry_delay", config.fifo_retry_delay, Self::fifo_retry_delay)
-            .count("fifo_queue_length", config.fifo_queue_length, Self::fifo_queue_length)
-            .duration("fifo_ephemeral_ttl", config.fifo_ephemeral_ttl, Self::fifo_ephemeral_ttl)
+            .count(
+                "fifo_retry_count",
+                config.fifo_retry_count,
+                Self::fifo_retry_count,
+            )
+            .duration(
+                "fifo_retry_delay",
+                config.fifo_retry_delay,
+                Self::fifo_retry_delay,
+            )
+            .count(
+                "fifo_queue_length",
+                config.fifo_queue_length,
+                Self::fifo_queue_length,
+            )
+            .duration(
+                "fifo_ephemeral_ttl",
+                config.fifo_ephemeral_ttl,
+                Self::fifo_ephemeral_ttl,
+            )
     }
 }
 

@@ -287,7 +287,9 @@ impl FifoRedlock {
 
     /// The calls that list, inspect, watch and revoke the locks of all clients.
     pub fn admin(&self) -> Admin {
-        Admin { client: self.client.clone() }
+        Admin {
+            client: self.client.clone(),
+        }
     }
 
     /// A builder, for other settings and other connections.
@@ -315,7 +317,9 @@ impl FifoRedlock {
     #[cfg(feature = "test-util")]
     pub fn in_memory(nodes: usize) -> Self {
         assert!(nodes > 0, "a lock needs at least one node");
-        Self::builder().memory(&MemoryDeployment::new(nodes)).start()
+        Self::builder()
+            .memory(&MemoryDeployment::new(nodes))
+            .start()
     }
 
     /// Ends this client's leases on `name` at once, as if Redis had lost them. For tests; see the
@@ -331,7 +335,15 @@ impl FifoRedlock {
 
 impl fmt::Debug for FifoRedlock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes: Vec<&str> = self.client.table.nodes.iter().map(|node| node.name()).collect();
-        f.debug_struct("FifoRedlock").field("nodes", &nodes).finish()
+        let nodes: Vec<&str> = self
+            .client
+            .table
+            .nodes
+            .iter()
+            .map(|node| node.name())
+            .collect();
+        f.debug_struct("FifoRedlock")
+            .field("nodes", &nodes)
+            .finish()
     }
 }

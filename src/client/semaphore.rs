@@ -49,7 +49,11 @@ pub struct Semaphore {
 
 impl Semaphore {
     pub(crate) fn new(client: Arc<Client>, name: String, permits: u32) -> Self {
-        Self { client, name, permits }
+        Self {
+            client,
+            name,
+            permits,
+        }
     }
 
     /// Requests a permit, in order of arrival. Await the returned request to get its guard.
@@ -85,7 +89,10 @@ impl Semaphore {
     /// # }
     /// ```
     pub fn acquire_many(&self, permits: u32, ttl: Duration) -> LockRequest {
-        let kind = Kind::Permit { weight: permits, limit: self.permits };
+        let kind = Kind::Permit {
+            weight: permits,
+            limit: self.permits,
+        };
         LockRequest::new(self.client.clone(), vec![self.name.clone()], kind, ttl)
     }
 
@@ -104,14 +111,21 @@ impl Semaphore {
     /// permits that [`acquire`](Self::acquire) refuses.
     pub async fn available(&self) -> Result<u32, Error> {
         let table = &self.client.partition_of(&self.name).table;
-        let kind = Kind::Permit { weight: 1, limit: self.permits };
+        let kind = Kind::Permit {
+            weight: 1,
+            limit: self.permits,
+        };
         let semaphore = resource(&table.settings.key_prefix, &self.name, kind)?;
-        let inspection =
-            admin::inspect(table, &[semaphore]).await.map_err(|it| it.for_name(&self.name))?;
-        let permits = inspection.holders().iter().map(|holder| match holder.mode() {
-            Mode::Permits { count, .. } => count,
-            Mode::Exclusive | Mode::Shared => 0,
-        });
+        let inspection = admin::inspect(table, &[semaphore])
+            .await
+            .map_err(|it| it.for_name(&self.name))?;
+        let permits = inspection
+            .holders()
+            .iter()
+            .map(|holder| match holder.mode() {
+                Mode::Permits { count, .. } => count,
+                Mode::Exclusive | Mode::Shared => 0,
+            });
         let used = permits.fold(0, u32::saturating_add);
         Ok(self.permits.saturating_sub(used))
     }

@@ -73,13 +73,21 @@ impl Driver {
         pushes: mpsc::Receiver<Pushed>,
     ) -> Self {
         telemetry::meter::describe();
-        let table =
-            Arc::new(Table::new(nodes, known, context.settings, context.clock, context.inbox));
+        let table = Arc::new(Table::new(
+            nodes,
+            known,
+            context.settings,
+            context.clock,
+            context.inbox,
+        ));
         // Created outside the future, so that it fires even if the runtime drops the task before
         // its first poll.
         let stop = StopOnDrop(table.clone());
         spawn(async move {
-            if let Err(panic) = AssertUnwindSafe(drive(&stop.0, pushes)).catch_unwind().await {
+            if let Err(panic) = AssertUnwindSafe(drive(&stop.0, pushes))
+                .catch_unwind()
+                .await
+            {
                 stop.0.stop("its background task has panicked");
                 resume_unwind(panic);
             }
@@ -98,7 +106,12 @@ impl Driver {
     ) -> Result<Entry, Error> {
         let added = self.table.add(is_nested, request);
         let (key, signal) = added.ok_or_else(|| ErrorKind::ShutDown.for_name(resource.name()))?;
-        let entry = Entry { driver: self.clone(), resource: resource.clone(), key, signal };
+        let entry = Entry {
+            driver: self.clone(),
+            resource: resource.clone(),
+            key,
+            signal,
+        };
         if self.table.is_stopped() {
             Err(ErrorKind::Stopped.for_name(entry.name()))
         } else {
@@ -198,12 +211,14 @@ fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Replies> {
     // release.
     let call =
         unconstrained(table.nodes[batch.node].call(batch.session_id, invocation, batch.deadline));
-    call.map(|answers| (batch, answers.map(|answers| codec::replies(&answers)))).boxed()
+    call.map(|answers| (batch, answers.map(|answers| codec::replies(&answers))))
+        .boxed()
 }
 
 fn on_replies(table: &Table, (batch, outcome): Replies, calls: &Calls) {
-    let failure =
-        outcome.as_ref().map_or_else(Some, |all| all.iter().find_map(|it| it.as_ref().err()));
+    let failure = outcome
+        .as_ref()
+        .map_or_else(Some, |all| all.iter().find_map(|it| it.as_ref().err()));
     if let Some(error) = failure {
         telemetry::call_failed(
             table.nodes[batch.node].name(),
@@ -219,7 +234,14 @@ fn on_replies(table: &Table, (batch, outcome): Replies, calls: &Calls) {
         Err(Cause::Refused(code)) if code == "NOPERM" && batch.keys.len() > 1 => {
             for (key, command) in batch.keys.iter().zip(&batch.commands) {
                 let (keys, commands) = ([*key].into(), [command.clone()].into());
-                calls.push(send(table, Batch { keys, commands, ..batch }));
+                calls.push(send(
+                    table,
+                    Batch {
+                        keys,
+                        commands,
+                        ..batch
+                    },
+                ));
             }
         }
         Err(error) => table.deliver(&batch, iter::repeat(Err(error))),
@@ -290,7 +312,8 @@ impl Entry {
     pub(crate) async fn store_hold(self: Arc<Self>, min_hold: Duration) -> Result<(), Error> {
         loop {
             let round = self.update(|it, cx| it.prepare_hold(min_hold, cx.now));
-            self.wait(|it, cx| it.poll_confirm(round, Time::NEVER, cx)).await?;
+            self.wait(|it, cx| it.poll_confirm(round, Time::NEVER, cx))
+                .await?;
             if self.replicate(round).await && !self.remaining().is_zero() {
                 return Ok(());
             }
@@ -343,7 +366,9 @@ pub(crate) struct Watch {
 impl Watch {
     /// See [`Entry::remaining`].
     pub(crate) fn remaining(&self) -> Duration {
-        self.table.upgrade().map_or(Duration::ZERO, |table| table.remaining(self.key))
+        self.table
+            .upgrade()
+            .map_or(Duration::ZERO, |table| table.remaining(self.key))
     }
 
     /// Ends the request, unless a guard has it.
@@ -368,8 +393,17 @@ impl Watch {
     pub(crate) fn valid_until(&self) -> Result<Time, LeaseLost> {
         let until =
             |request: &mut Request, cx: Cx<'_>| Some(cx.now.plus(request.validity(cx.now)?));
-        let until = self.table.upgrade().and_then(|table| table.update(self.key, until)?);
-        until.ok_or_else(|| self.signal.lost.get().copied().unwrap_or(LeaseLost::Released))
+        let until = self
+            .table
+            .upgrade()
+            .and_then(|table| table.update(self.key, until)?);
+        until.ok_or_else(|| {
+            self.signal
+                .lost
+                .get()
+                .copied()
+                .unwrap_or(LeaseLost::Released)
+        })
     }
 
     /// Waits for the lease to end, and returns the reason (S3).
@@ -383,7 +417,9 @@ impl Watch {
     pub(crate) async fn next_position(&self, last: Option<u64>) -> Option<u64> {
         let position = || {
             let table = self.table.upgrade().filter(|table| !table.is_stopped())?;
-            table.look(self.key, |request, _| request.waits().then(|| request.position()))?
+            table.look(self.key, |request, _| {
+                request.waits().then(|| request.position())
+            })?
         };
         let look = || match position() {
             same if same.is_some() && same == last => Step::Until(Time::NEVER),

@@ -29,7 +29,11 @@ impl Client {
     pub(crate) fn new(first: Driver, others: Vec<Driver>) -> Self {
         let table = first.table.clone();
         let partitions = [first].into_iter().chain(others).map(Arc::new).collect();
-        Self { table, partitions, runtime: Handle::current() }
+        Self {
+            table,
+            partitions,
+            runtime: Handle::current(),
+        }
     }
 
     /// The partition of the lock or semaphore `name`.
@@ -43,10 +47,16 @@ impl Client {
 
     pub(crate) fn health(&self) -> Health {
         let shut_down = self.table.is_shut_down().then_some(ErrorKind::ShutDown);
-        let closed =
-            shut_down.or(self.tables().any(Table::is_stopped).then_some(ErrorKind::Stopped));
+        let closed = shut_down.or(self
+            .tables()
+            .any(Table::is_stopped)
+            .then_some(ErrorKind::Stopped));
         let nodes = self.tables().flat_map(Table::health).collect();
-        Health { closed, nodes, nodes_per_partition: self.table.nodes.len() }
+        Health {
+            closed,
+            nodes,
+            nodes_per_partition: self.table.nodes.len(),
+        }
     }
 
     /// Ends the waiting requests and refuses new ones, except those of running work. Then waits
@@ -57,28 +67,45 @@ impl Client {
         self.admit(Admits::Nested);
         // Work under a lease in one partition may take a lock in another, which had already
         // finished.
-        while let Some(table) =
-            self.tables().find(|table| clock.now() < limit && table.has_guards())
+        while let Some(table) = self
+            .tables()
+            .find(|table| clock.now() < limit && table.has_guards())
         {
             table.finish_work(limit).await;
         }
         if clock.now() < limit {
             // No work is left that could need another lock.
             self.admit(Admits::None);
-            join_all(self.tables().map(|table| table.drain(limit)).collect::<Vec<_>>()).await;
+            join_all(
+                self.tables()
+                    .map(|table| table.drain(limit))
+                    .collect::<Vec<_>>(),
+            )
+            .await;
         }
         let names: BTreeSet<String> = self.tables().flat_map(Table::unreleased).collect();
         self.admit(Admits::None);
         // Votes left on a minority of the nodes block nobody, but would make the next lease start
         // on a bare quorum.
         let linger = limit.min(clock.now().plus(timing.linger()));
-        join_all(self.tables().map(|table| table.finish(linger)).collect::<Vec<_>>()).await;
+        join_all(
+            self.tables()
+                .map(|table| table.finish(linger))
+                .collect::<Vec<_>>(),
+        )
+        .await;
         tokio::select! {
             biased;
             _ = join_all(self.tables().map(Table::leave).collect::<Vec<_>>()) => {}
             () = clock.sleep_until(limit) => {}
         }
-        if names.is_empty() { Ok(()) } else { Err(StillHeld { names: Vec::from_iter(names) }) }
+        if names.is_empty() {
+            Ok(())
+        } else {
+            Err(StillHeld {
+                names: Vec::from_iter(names),
+            })
+        }
     }
 
     fn admit(&self, admits: Admits) {
@@ -106,6 +133,9 @@ mod tests {
                 .count()
         };
         assert_eq!([0, 1, 2].map(on), [1005, 996, 999]);
-        assert_eq!(["a", "deploy"].map(|name| partition_of(name, 256)), [96, 125]);
+        assert_eq!(
+            ["a", "deploy"].map(|name| partition_of(name, 256)),
+            [96, 125]
+        );
     }
 }

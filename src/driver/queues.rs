@@ -98,7 +98,11 @@ impl Queues {
             Lane::Requests => self.turns.is_empty(),
             Lane::KeepAlives => self.keep_alives.is_empty(),
         };
-        if is_empty { 0 } else { lane.capacity() - self.in_flight[lane as usize] }
+        if is_empty {
+            0
+        } else {
+            lane.capacity() - self.in_flight[lane as usize]
+        }
     }
 
     pub(super) fn pop(&mut self, lane: Lane) -> Option<(Purpose, Key)> {
@@ -152,7 +156,9 @@ mod tests {
     }
 
     fn drain(queues: &mut Queues, lane: Lane) -> Vec<Key> {
-        std::iter::from_fn(|| queues.pop(lane)).map(|(_, key)| key).collect()
+        std::iter::from_fn(|| queues.pop(lane))
+            .map(|(_, key)| key)
+            .collect()
     }
 
     #[test]
@@ -163,7 +169,10 @@ mod tests {
         queues.push(&name("a"), Purpose::Renewal(at(9000)), 2);
         queues.push(&name("b"), Purpose::Renewal(at(700)), 3);
         *queues.in_flight(Lane::KeepAlives) = Lane::KeepAlives.capacity();
-        assert_eq!(Lane::ALL.map(|lane| queues.room(lane) > 0), [true, false, false]);
+        assert_eq!(
+            Lane::ALL.map(|lane| queues.room(lane) > 0),
+            [true, false, false]
+        );
         assert_eq!(drain(&mut queues, Lane::Renewals), [3, 2]);
     }
 

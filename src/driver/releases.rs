@@ -57,7 +57,8 @@ impl Releases {
     /// Otherwise forgets those that the replicas have, or whose votes would have expired by `now`.
     pub(super) fn follow(&mut self, term: TermInfo, now: Time) -> Option<Vec<Release>> {
         if self.first_session == Some(term.first_session) {
-            self.kept.retain(|_, release| release.may_be_needed(term, now));
+            self.kept
+                .retain(|_, release| release.may_be_needed(term, now));
             return None;
         }
 

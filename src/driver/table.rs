@@ -179,7 +179,10 @@ impl Table {
     ) -> Self {
         let state = State {
             settings: settings.clone(),
-            effects: Effects { clocks_ahead: known.clocks_ahead().to_vec(), ..Effects::default() },
+            effects: Effects {
+                clocks_ahead: known.clocks_ahead().to_vec(),
+                ..Effects::default()
+            },
             known,
             now: Time::ORIGIN,
             rows: BTreeMap::new(),
@@ -217,7 +220,14 @@ impl Table {
 
     /// The error for an operation that too few nodes have agreed to. Silent nodes are named only if
     /// they matter.
-    pub(crate) fn no_quorum(&self, Tally { agreed, mut failures, open }: Tally) -> ErrorKind {
+    pub(crate) fn no_quorum(
+        &self,
+        Tally {
+            agreed,
+            mut failures,
+            open,
+        }: Tally,
+    ) -> ErrorKind {
         if self.quorum().possible_without(failures.len()) {
             failures.extend(open.into_iter().map(|node| (node, Cause::TimedOut)));
             failures.sort_by_key(|(node, _)| *node);
@@ -225,7 +235,12 @@ impl Table {
         let named = |(node, error): (NodeIndex, _)| self.nodes[node].error(error);
         let (nodes, needed) = (self.nodes.len(), self.quorum().size());
         let failures = failures.into_iter().map(named).collect();
-        ErrorKind::NoQuorum { nodes, needed, agreed, failures }
+        ErrorKind::NoQuorum {
+            nodes,
+            needed,
+            agreed,
+            failures,
+        }
     }
 
     /// Whether the driver has stopped.
@@ -269,7 +284,9 @@ impl Table {
     }
 
     pub(super) fn remaining(&self, key: Key) -> Duration {
-        self.look(key, |request, cx| request.validity(cx.now)).flatten().unwrap_or_default()
+        self.look(key, |request, cx| request.validity(cx.now))
+            .flatten()
+            .unwrap_or_default()
     }
 
     /// Ends a request whose owner is gone.
@@ -288,7 +305,12 @@ impl Table {
 
     #[cfg(test)]
     pub(crate) fn for_each(&self, mut look: impl FnMut(&Request, Cx<'_>)) {
-        self.with_state(|state| state.rows.values().for_each(|row| look(&row.request, state.cx())));
+        self.with_state(|state| {
+            state
+                .rows
+                .values()
+                .for_each(|row| look(&row.request, state.cx()))
+        });
     }
 
     // ---- For the driver
@@ -302,9 +324,15 @@ impl Table {
     /// Returns when the driver must run again, at `latest` or before.
     pub(super) fn plan_sleep(&self, latest: Time) -> Time {
         let mut state = self.lock();
-        let can_send =
-            state.queues.iter().any(|it| Lane::ALL.iter().any(|lane| it.room(*lane) > 0));
-        let next = if can_send { Some(state.now) } else { state.timers.first().map(|(at, _)| *at) };
+        let can_send = state
+            .queues
+            .iter()
+            .any(|it| Lane::ALL.iter().any(|lane| it.room(*lane) > 0));
+        let next = if can_send {
+            Some(state.now)
+        } else {
+            state.timers.first().map(|(at, _)| *at)
+        };
         let wake_at = next.map_or(latest, |next| next.min(latest));
         state.asleep_until = Some(wake_at);
         wake_at
@@ -317,13 +345,18 @@ impl Table {
             state.apply_reports(self);
             for (node, session_id, push) in pushes {
                 // After a check-in, nothing from the old primary may count (R14).
-                if !state.known.session(node).is_ok_and(|session| session.id == session_id) {
+                if !state
+                    .known
+                    .session(node)
+                    .is_ok_and(|session| session.id == session_id)
+                {
                     continue;
                 }
                 state.counters[node] = state.counters[node].max(push.counter);
                 if let Some(key) = state.keys.get(&push.request).copied() {
-                    state
-                        .change(key, |request, cx| request.handle_push(node, session_id, push, cx));
+                    state.change(key, |request, cx| {
+                        request.handle_push(node, session_id, push, cx)
+                    });
                 }
             }
         });
@@ -337,7 +370,9 @@ impl Table {
     ) {
         self.with_state(|state| {
             // The reply has brought a reading of the node's clock.
-            state.known.read_clock(batch.node, &self.nodes[batch.node].status());
+            state
+                .known
+                .read_clock(batch.node, &self.nodes[batch.node].status());
             *state.queues[batch.node].in_flight(batch.lane) -= batch.keys.len();
             let is_of_earlier_term =
                 state.releases[batch.node].is_of_earlier_term(batch.session_id);
@@ -361,7 +396,12 @@ impl Table {
     /// Whether so many commands are in flight that other callers are probably about to add more.
     /// Commands that are stuck on a hung minority do not count (L4).
     pub(super) fn is_crowded(&self) -> bool {
-        let busy = self.lock().queues.iter().filter(|it| it.total_in_flight() >= CROWD).count();
+        let busy = self
+            .lock()
+            .queues
+            .iter()
+            .filter(|it| it.total_in_flight() >= CROWD)
+            .count();
         busy >= self.quorum().size()
     }
 
@@ -387,7 +427,9 @@ impl Table {
             state.apply(BTreeMap::new());
         }
         for node in state.known.indices() {
-            Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
+            Lane::ALL
+                .into_iter()
+                .for_each(|lane| state.collect(node, lane, batches));
             if state.known.has_failed_over(node) && state.now < state.known.grace_end(node) {
                 self.nodes[node].check_in(|session_id| state.reclaimed(node, session_id));
             }
@@ -403,7 +445,10 @@ impl Table {
             return;
         }
         let was_needed = self.with_state(|state| {
-            state.effects.signals.extend(state.rows.values().map(|row| row.signal.clone()));
+            state
+                .effects
+                .signals
+                .extend(state.rows.values().map(|row| row.signal.clone()));
             state.effects.wakes_client = true;
             let blocks = |row: &Row| !row.request.blocks_nobody(state.cx());
             !state.has_no_handles && state.admits == Admits::All
@@ -436,8 +481,16 @@ impl Table {
         if known.quorum_grace_end() <= Some(now) {
             return Ok(());
         }
-        let cause =
-            |node| Some((node, known.session(node).err().cloned().or(known.grace(node, now))?));
+        let cause = |node| {
+            Some((
+                node,
+                known
+                    .session(node)
+                    .err()
+                    .cloned()
+                    .or(known.grace(node, now))?,
+            ))
+        };
         let failures = Vec::from_iter(known.indices().filter_map(cause));
         Err(self.no_quorum(Tally {
             agreed: self.nodes.len() - failures.len(),
@@ -455,7 +508,10 @@ impl Table {
                     && it.ended().is_some()
                     && !it.blocks_nobody(state.cx())
             };
-            state.known.quorum_grace_end().is_some_and(|end| end <= state.now)
+            state
+                .known
+                .quorum_grace_end()
+                .is_some_and(|end| end <= state.now)
                 && !state.rows.values().any(|row| is_in_the_way(&row.request))
         })
     }
@@ -486,7 +542,10 @@ impl Table {
                 .or_else(|| state.known.grace(index, state.now))
                 .or_else(|| node.refusal())
                 .map(|cause| node.error(cause)),
-                is_polled: state.known.session(index).is_ok_and(|session| !session.pushes),
+                is_polled: state
+                    .known
+                    .session(index)
+                    .is_ok_and(|session| !session.pushes),
                 recovery: node.recovery(),
             };
             self.nodes.iter().enumerate().map(node).collect()
@@ -499,12 +558,18 @@ impl Table {
         let is_over = |state: &State| {
             self.is_stopped() || !state.known.is_starting(state.now, &self.settings.timing)
         };
-        self.wait_until(self.made.plus(self.settings.connect_timeout), false, is_over).await;
+        self.wait_until(
+            self.made.plus(self.settings.connect_timeout),
+            false,
+            is_over,
+        )
+        .await;
     }
 
     /// Sleeps for `duration`, or until the client would refuse the caller's next request.
     pub(crate) async fn pause(&self, duration: Duration, is_nested: bool) {
-        self.wait_until(self.clock.now().plus(duration), is_nested, |_| false).await;
+        self.wait_until(self.clock.now().plus(duration), is_nested, |_| false)
+            .await;
     }
 
     async fn wait_until(&self, limit: Time, is_nested: bool, is_over: impl Fn(&State) -> bool) {
@@ -532,12 +597,14 @@ impl Table {
 
     /// Waits until no guard has a lease, or until `limit`.
     pub(crate) async fn finish_work(&self, limit: Time) {
-        self.wait_for_all(|request, _| !request.has_guard(), limit).await;
+        self.wait_for_all(|request, _| !request.has_guard(), limit)
+            .await;
     }
 
     /// Waits until no request waits, holds or blocks anybody, or until `limit`.
     pub(crate) async fn drain(&self, limit: Time) {
-        self.wait_for_all(|request, cx| self.is_released(request, cx), limit).await;
+        self.wait_for_all(|request, cx| self.is_released(request, cx), limit)
+            .await;
     }
 
     /// Waits until nothing is left on any node, or until `limit`.
@@ -566,7 +633,11 @@ impl Table {
         });
         if !has_votes {
             let timing = &self.settings.timing;
-            let leaves = self.nodes.iter().zip(counters).map(|(node, max)| node.leave(max));
+            let leaves = self
+                .nodes
+                .iter()
+                .zip(counters)
+                .map(|(node, max)| node.leave(max));
             let _ = timeout(timing.restart_grace.max(timing.linger()), join_all(leaves)).await;
         }
     }
@@ -576,7 +647,9 @@ impl Table {
         self.with_state(|state| {
             let requests = state.rows.values().map(|row| &row.request);
             let blocking = requests.filter(|it| !it.waits() && !it.blocks_nobody(state.cx()));
-            blocking.map(|request| request.resource().name().to_owned()).collect()
+            blocking
+                .map(|request| request.resource().name().to_owned())
+                .collect()
         })
     }
 
@@ -593,7 +666,10 @@ impl Table {
     pub(crate) fn admit(&self, admits: Admits) {
         self.with_state(|state| {
             (state.admits, state.effects.wakes_client) = (state.admits.max(admits), true);
-            let refused = state.rows.iter().filter(|(_, row)| !admits.request(row.is_nested));
+            let refused = state
+                .rows
+                .iter()
+                .filter(|(_, row)| !admits.request(row.is_nested));
             for key in refused.map(|(key, _)| *key).collect::<Vec<_>>() {
                 state.update(key, |request, cx| {
                     request.withdraw(End::ShutDown, cx);
@@ -627,7 +703,11 @@ impl Table {
                 if row.request.ended().is_none() {
                     state.change(from, Request::handle_timeout);
                 }
-                if state.now >= limit { Step::Ready(()) } else { Step::Until(timer.min(limit)) }
+                if state.now >= limit {
+                    Step::Ready(())
+                } else {
+                    Step::Until(timer.min(limit))
+                }
             })
         };
         wait(&self.changed, self.clock, look).await;
@@ -638,15 +718,19 @@ impl Table {
         let mut state = self.lock();
         state.now = state.now.max(self.clock.now());
         // A driver that sleeps as planned counts as running.
-        state.driver_ran =
-            state.asleep_until.map_or(state.driver_ran, |until| until.min(state.now));
+        state.driver_ran = state
+            .asleep_until
+            .map_or(state.driver_ran, |until| until.min(state.now));
         let changed = change(&mut state);
         let (effects, now) = (std::mem::take(&mut state.effects), state.now);
         drop(state);
         if effects.wakes_driver {
             self.inbox.notify.notify_one();
         }
-        effects.signals.iter().for_each(|signal| signal.changed.notify_waiters());
+        effects
+            .signals
+            .iter()
+            .for_each(|signal| signal.changed.notify_waiters());
         if effects.wakes_client {
             self.changed.notify_waiters();
         }
@@ -657,7 +741,13 @@ impl Table {
             .for_each(|node| telemetry::clock_ahead(self.nodes[*node].name()));
         for (subject, events) in effects.events {
             for event in events {
-                telemetry::emit(&subject, event, |node| self.nodes[node].name(), &self.limits, now);
+                telemetry::emit(
+                    &subject,
+                    event,
+                    |node| self.nodes[node].name(),
+                    &self.limits,
+                    now,
+                );
             }
         }
         changed
@@ -703,7 +793,9 @@ impl State {
     /// Repeats the releases if `node` has a new term, and otherwise forgets those that its replicas
     /// have (R16).
     fn follow_term(&mut self, index: NodeIndex, term: TermInfo) {
-        let Some(releases) = self.releases[index].follow(term, self.now) else { return };
+        let Some(releases) = self.releases[index].follow(term, self.now) else {
+            return;
+        };
 
         self.update_all(|request, _| request.handle_new_term(index));
         for release in releases {
@@ -714,7 +806,9 @@ impl State {
 
     /// Lets the client leave a node's term, once the primary has confirmed all releases (R16).
     fn allow_leaving(&mut self, index: NodeIndex, node: &Node) {
-        let Some((session_id, term)) = node.term() else { return };
+        let Some((session_id, term)) = node.term() else {
+            return;
+        };
         self.follow_term(index, term);
 
         let mut requests = self.rows.values().map(|row| &row.request);
@@ -796,7 +890,10 @@ impl State {
         if !self.in_queue.remove(&(resource.clone(), key)) {
             self.in_queue.insert((resource.clone(), key));
         }
-        let foremost = self.in_queue.range((resource.clone(), 0)..=(resource, Key::MAX)).next();
+        let foremost = self
+            .in_queue
+            .range((resource.clone(), 0)..=(resource, Key::MAX))
+            .next();
         if let Some(&(_, foremost)) = foremost {
             self.change(foremost, |request, _| request.become_foremost());
         }
@@ -818,7 +915,9 @@ impl State {
     }
 
     fn remove(&mut self, key: Key) {
-        let Some(row) = self.rows.remove(&key) else { return };
+        let Some(row) = self.rows.remove(&key) else {
+            return;
+        };
         self.keys.remove(&row.request.id().uuid());
         for (node, releases) in self.releases.iter_mut().enumerate() {
             if releases.are_needed()
@@ -852,7 +951,9 @@ impl State {
     /// Applies these reports, and the latest readings of the clocks. A connection that has come or
     /// gone concerns every request.
     fn apply(&mut self, mut reports: BTreeMap<NodeIndex, Status>) {
-        if reports.iter().all(|(node, status)| self.known.read_clock(*node, status))
+        if reports
+            .iter()
+            .all(|(node, status)| self.known.read_clock(*node, status))
             && !self.known.have_clocks_changed(&self.settings.timing)
         {
             return;
@@ -863,16 +964,24 @@ impl State {
         };
         let outages = |nodes: &Nodes| -> PerNode<_> {
             let is_lasting = |node| nodes.session(node).is_err_and(Cause::is_lasting);
-            nodes.indices().map(|node| (is_lasting(node), nodes.is_connecting(node))).collect()
+            nodes
+                .indices()
+                .map(|node| (is_lasting(node), nodes.is_connecting(node)))
+                .collect()
         };
         let (before, outages_before) = (state(&self.known), outages(&self.known));
         let were_ahead = self.known.clocks_ahead().to_vec();
-        let latest =
-            |node| reports.remove(&node).unwrap_or_else(|| self.known.status(node).clone());
+        let latest = |node| {
+            reports
+                .remove(&node)
+                .unwrap_or_else(|| self.known.status(node).clone())
+        };
         let status = self.known.indices().map(latest).collect();
         self.known.update(status, self.now, &self.settings.timing);
         let are_ahead = self.known.clocks_ahead().iter();
-        self.effects.clocks_ahead.extend(are_ahead.filter(|node| !were_ahead.contains(node)));
+        self.effects
+            .clocks_ahead
+            .extend(are_ahead.filter(|node| !were_ahead.contains(node)));
         self.effects.wakes_client = true;
         let after = state(&self.known);
         if before == after
@@ -891,12 +1000,16 @@ impl State {
             session_id(after[**node]) > Some(1) && self.known.tickets_from(**node) <= self.now
         };
         let kept = after.iter().flatten().count() - reconnected.len();
-        let returned =
-            reconnected.iter().find(is_return).filter(|_| kept < self.known.quorum().size());
+        let returned = reconnected
+            .iter()
+            .find(is_return)
+            .filter(|_| kept < self.known.quorum().size());
         // A connection that is back at the first attempt was no outage.
         let had_failed = returned.is_some_and(|node| !outages_before[*node].1);
         self.update_all(|request, cx| {
-            reconnected.iter().for_each(|node| request.handle_reconnect(*node));
+            reconnected
+                .iter()
+                .for_each(|node| request.handle_reconnect(*node));
             if had_failed {
                 request.handle_return(cx);
             }
@@ -928,18 +1041,31 @@ impl State {
     fn collect(&mut self, node: NodeIndex, lane: Lane, batches: &mut Vec<Batch>) {
         let first = batches.len();
         for _ in 0..self.queues[node].room(lane).min(BATCH) {
-            let Some((purpose, key)) = self.queues[node].pop(lane) else { break };
-            let Some(row) = self.rows.get_mut(&key) else { continue };
-            if row.queued[node].purpose.take_if(|queued| *queued == purpose).is_none() {
+            let Some((purpose, key)) = self.queues[node].pop(lane) else {
+                break;
+            };
+            let Some(row) = self.rows.get_mut(&key) else {
+                continue;
+            };
+            if row.queued[node]
+                .purpose
+                .take_if(|queued| *queued == purpose)
+                .is_none()
+            {
                 continue;
             }
-            let command = self.change(key, |request, cx| request.poll_transmit(node, cx)).flatten();
+            let command = self
+                .change(key, |request, cx| request.poll_transmit(node, cx))
+                .flatten();
             let (Some(command), Ok(session)) = (command, self.known.session(node)) else {
                 continue;
             };
             *self.queues[node].in_flight(lane) += 1;
             let deadline = self.now.plus(command.timeout);
-            match batches[first..].last_mut().filter(|batch| batch.deadline == deadline) {
+            match batches[first..]
+                .last_mut()
+                .filter(|batch| batch.deadline == deadline)
+            {
                 Some(batch) => {
                     batch.keys.push(key);
                     batch.commands.push(command);

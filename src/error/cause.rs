@@ -135,7 +135,11 @@ pub enum Down {
     Failed(Box<Cause>),
     /// The failure of a server that the node's name does not show.
     #[error("{role} {server}: {cause}")]
-    At { role: Role, server: String, cause: Box<Cause> },
+    At {
+        role: Role,
+        server: String,
+        cause: Box<Cause>,
+    },
     /// The last look-up has failed.
     #[error("{0}; so no look-up confirms the primary")]
     Unconfirmed(Box<Cause>),
@@ -153,9 +157,17 @@ pub enum Down {
         lead_in(first),
         sentinel_advice(*is_assumed)
     )]
-    TooFewSentinels { reached: usize, known: usize, is_assumed: bool, first: Option<Box<Cause>> },
+    TooFewSentinels {
+        reached: usize,
+        known: usize,
+        is_assumed: bool,
+        first: Option<Box<Cause>>,
+    },
     #[error("{}no majority of the {role}s names the same primary", lead_in(first))]
-    NoMajority { role: Role, first: Option<Box<Cause>> },
+    NoMajority {
+        role: Role,
+        first: Option<Box<Cause>>,
+    },
 }
 
 impl Down {
@@ -193,7 +205,11 @@ pub enum WrongServer {
     Unsupported(String),
     /// The problem of a server that the node's name does not show.
     #[error("{role} {server}: {problem}")]
-    At { role: Role, server: String, problem: Box<Self> },
+    At {
+        role: Role,
+        server: String,
+        problem: Box<Self>,
+    },
 }
 
 impl WrongServer {
@@ -251,7 +267,9 @@ pub enum SessionEnd {
 }
 
 fn lead_in(first: &Option<Box<Cause>>) -> String {
-    first.as_ref().map_or_else(String::new, |cause| format!("{cause}; "))
+    first
+        .as_ref()
+        .map_or_else(String::new, |cause| format!("{cause}; "))
 }
 
 fn sentinel_advice(is_assumed: bool) -> &'static str {

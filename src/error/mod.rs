@@ -61,7 +61,12 @@ impl Error {
         match &self.kind {
             ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,
             ErrorKind::Build(error) => matches!(**error, BuildError::Unreachable { .. }),
-            ErrorKind::NoQuorum { nodes, needed, failures, .. } => {
+            ErrorKind::NoQuorum {
+                nodes,
+                needed,
+                failures,
+                ..
+            } => {
                 let lasting = failures.iter().filter(|failure| failure.cause.is_lasting());
                 needed + lasting.count() <= *nodes
             }
@@ -76,7 +81,9 @@ impl Error {
     /// Whether a node's address led to an unusable server. That may be temporary, for example while
     /// sentinels are being reconfigured.
     pub(crate) fn is_unsuitable_server(&self) -> bool {
-        let ErrorKind::NoQuorum { failures, .. } = &self.kind else { return false };
+        let ErrorKind::NoQuorum { failures, .. } = &self.kind else {
+            return false;
+        };
         failures.iter().any(|failure| {
             matches!(
                 failure.cause,
@@ -184,7 +191,10 @@ impl ErrorKind {
 
     /// The error of a call on the lock `name`.
     pub(crate) fn for_name(self, name: &str) -> Error {
-        Error { name: Some(name.into()), kind: self }
+        Error {
+            name: Some(name.into()),
+            kind: self,
+        }
     }
 }
 
@@ -261,7 +271,10 @@ pub enum BuildError {
 
 impl BuildError {
     pub(crate) fn invalid(setting: &'static str, reason: impl Into<String>) -> Self {
-        Self::InvalidSetting { setting, reason: reason.into() }
+        Self::InvalidSetting {
+            setting,
+            reason: reason.into(),
+        }
     }
 }
 
@@ -314,6 +327,8 @@ fn causes(failures: &[NodeError]) -> String {
         }
     }
 
-    let groups = groups.iter().map(|(message, nodes)| format!("{message} [{}]", nodes.join(", ")));
+    let groups = groups
+        .iter()
+        .map(|(message, nodes)| format!("{message} [{}]", nodes.join(", ")));
     groups.collect::<Vec<_>>().join("; ")
 }

@@ -35,7 +35,10 @@ pub struct NodeError {
 
 impl NodeError {
     pub(crate) fn new(node: &str, cause: Cause) -> Self {
-        Self { node: node.into(), cause }
+        Self {
+            node: node.into(),
+            cause,
+        }
     }
 
     /// The node's address, without credentials.

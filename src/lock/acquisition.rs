@@ -91,9 +91,15 @@ impl Acquisition {
         }
         self.ask_next()?;
         let entry = &self.asked[0];
-        let most = entry.table().settings.fifo_queue_length.map_or(u64::MAX, u64::from);
+        let most = entry
+            .table()
+            .settings
+            .fifo_queue_length
+            .map_or(u64::MAX, u64::from);
         self.options
-            .attempts(entry, |request, cx| request.poll_enqueue(self.limit, most, cx))
+            .attempts(entry, |request, cx| {
+                request.poll_enqueue(self.limit, most, cx)
+            })
             .await?;
         if self.limit.is_attempt {
             self.limit.wait = Wait::ONE_ATTEMPT;
@@ -115,12 +121,15 @@ impl Acquisition {
     pub(crate) async fn guard(&mut self) -> Result<LockGuard, Error> {
         if let ([resource], Duration::ZERO) = (&self.resources[..], self.options.hold.min_hold) {
             if self.asked.is_empty() {
-                self.asked.push_back(self.options.ask(resource, self.limit.is_attempt)?);
+                self.asked
+                    .push_back(self.options.ask(resource, self.limit.is_attempt)?);
             }
             let token = self.turn(Some(self.options.hold)).await?;
             return Ok(LockGuard::new(self.asked.pop_front(), token));
         }
-        let watchdog = self.watchdog.get_or_insert_with(|| Watchdog::start(&self.options));
+        let watchdog = self
+            .watchdog
+            .get_or_insert_with(|| Watchdog::start(&self.options));
         let attendance = watchdog.attendance.clone();
         attendance.attend(self.all_names(&attendance)).await
     }
@@ -132,13 +141,21 @@ impl Acquisition {
         // An earlier name's lease may be lost, but no work has relied on it.
         let is_gone = |error: &Error| matches!(error.kind(), ErrorKind::Lost(_));
         let outcomes = join_all(entries.map(|entry| entry.wait(Request::poll_release))).await;
-        outcomes.into_iter().filter_map(Result::err).find(|it| !is_gone(it)).map_or(Ok(()), Err)
+        outcomes
+            .into_iter()
+            .filter_map(Result::err)
+            .find(|it| !is_gone(it))
+            .map_or(Ok(()), Err)
     }
 
     /// Waits for the turn of the first request that has no lease yet.
     async fn turn(&self, hold: Option<Hold>) -> Result<u64, Error> {
         let entry = &self.asked[0];
-        self.options.attempts(entry, |request, cx| request.poll_acquire(self.limit, hold, cx)).await
+        self.options
+            .attempts(entry, |request, cx| {
+                request.poll_acquire(self.limit, hold, cx)
+            })
+            .await
     }
 
     async fn all_names(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
@@ -157,7 +174,11 @@ impl Acquisition {
                 );
                 // The work may hang, so the guard's owner cannot be relied on to notice a loss.
                 let _entered = self.options.client.runtime.enter();
-                spawn(guard.lost().map(move |_| leases.iter().for_each(Watch::stop_renewing)));
+                spawn(
+                    guard
+                        .lost()
+                        .map(move |_| leases.iter().for_each(Watch::stop_renewing)),
+                );
                 return Ok(guard);
             }
             self.held.clear();
@@ -177,9 +198,18 @@ impl Acquisition {
     /// `min_hold`.
     fn hand_out(&self) -> bool {
         let apply = |entry: &Entry, hold| entry.update(|it, cx| it.hold(hold, cx.now));
-        let is_whole = self.held.iter().all(|(entry, _)| apply(entry, self.options.hold));
+        let is_whole = self
+            .held
+            .iter()
+            .all(|(entry, _)| apply(entry, self.options.hold));
         for (entry, _) in self.held.iter().filter(|_| !is_whole) {
-            apply(entry, Hold { min_hold: Duration::ZERO, ..self.options.hold });
+            apply(
+                entry,
+                Hold {
+                    min_hold: Duration::ZERO,
+                    ..self.options.hold
+                },
+            );
         }
         is_whole
     }
@@ -188,21 +218,30 @@ impl Acquisition {
     async fn collect(&mut self, attendance: &Attendance) -> Result<(), Error> {
         while self.held.len() < self.resources.len() {
             if self.asked.is_empty() {
-                if self.held.first().is_some_and(|(entry, _)| entry.remaining().is_zero()) {
+                if self
+                    .held
+                    .first()
+                    .is_some_and(|(entry, _)| entry.remaining().is_zero())
+                {
                     break;
                 }
                 let next = self.resources[self.held.len()..].iter().take(self.window);
                 let is_try = self.limit.is_attempt || self.resources.len() > 1;
-                self.asked =
-                    next.map(|it| self.options.ask(it, is_try)).collect::<Result<_, _>>()?;
+                self.asked = next
+                    .map(|it| self.options.ask(it, is_try))
+                    .collect::<Result<_, _>>()?;
                 self.last_tries = (self.held.len(), self.clock().now());
             }
             let is_try = self.asked[0].look(|request, _| request.is_try());
             match self.turn(None).await {
                 Ok(token) => {
                     let entry = self.asked.pop_front();
-                    attendance.lock().leases.extend(entry.as_ref().map(Entry::watch));
-                    self.held.extend(entry.map(|entry| (Arc::new(entry), token)));
+                    attendance
+                        .lock()
+                        .leases
+                        .extend(entry.as_ref().map(Entry::watch));
+                    self.held
+                        .extend(entry.map(|entry| (Arc::new(entry), token)));
                     if is_try && self.asked.is_empty() {
                         self.window = self.window.saturating_mul(2);
                     }
@@ -244,7 +283,8 @@ impl Acquisition {
     }
 
     fn ask_next(&mut self) -> Result<(), Error> {
-        self.asked.push_back(self.options.ask(&self.resources[self.held.len()], false)?);
+        self.asked
+            .push_back(self.options.ask(&self.resources[self.held.len()], false)?);
         Ok(())
     }
 
@@ -265,15 +305,22 @@ impl Acquisition {
             self.rounds = self.held.iter().map(raise).collect();
         }
         let now = self.clock().now();
-        let gives_up = if self.limit.is_attempt { now } else { self.limit.end(now) };
+        let gives_up = if self.limit.is_attempt {
+            now
+        } else {
+            self.limit.end(now)
+        };
         let rounds = self.held.iter().zip(&self.rounds);
         let raised = rounds.filter_map(|((entry, _), round)| {
             round.map(|it| {
-                self.options
-                    .attempts(entry, move |request, cx| request.poll_confirm(it, gives_up, cx))
+                self.options.attempts(entry, move |request, cx| {
+                    request.poll_confirm(it, gives_up, cx)
+                })
             })
         });
-        let is_raised = self.unless_lost(try_join_all(raised), Cause::TimeLimit).await?;
+        let is_raised = self
+            .unless_lost(try_join_all(raised), Cause::TimeLimit)
+            .await?;
         Ok(is_raised.then_some(highest))
     }
 
@@ -284,8 +331,14 @@ impl Acquisition {
             return Ok(true);
         }
         let begin = || {
-            let holds = self.held.iter().map(|(entry, _)| entry.clone().store_hold(min_hold));
-            try_join_all(holds.collect::<Vec<_>>()).map_ok(drop).boxed().shared()
+            let holds = self
+                .held
+                .iter()
+                .map(|(entry, _)| entry.clone().store_hold(min_hold));
+            try_join_all(holds.collect::<Vec<_>>())
+                .map_ok(drop)
+                .boxed()
+                .shared()
         };
         let durable = self.durable.get_or_insert_with(begin).clone();
         let outcome = self.unless_lost(durable, Cause::HoldNotStored).await;
@@ -314,9 +367,18 @@ impl Acquisition {
 
     /// The error of a call that ran out of time although no other request blocked it.
     fn out_of_time(&self, cause: Cause) -> Error {
-        let table = &self.options.client.partition_of(self.resources[0].name()).table;
-        let failures = (0..table.nodes.len()).map(|node| (node, cause.clone())).collect();
-        self.options.error(table.no_quorum(Tally { failures, ..Tally::default() }))
+        let table = &self
+            .options
+            .client
+            .partition_of(self.resources[0].name())
+            .table;
+        let failures = (0..table.nodes.len())
+            .map(|node| (node, cause.clone()))
+            .collect();
+        self.options.error(table.no_quorum(Tally {
+            failures,
+            ..Tally::default()
+        }))
     }
 
     fn clock(&self) -> Clock {
@@ -347,9 +409,15 @@ struct Progress {
 
 impl Watchdog {
     fn start(options: &Options) -> Self {
-        let (clock, timing) = (options.client.table.clock, &options.client.table.settings.timing);
+        let (clock, timing) = (
+            options.client.table.clock,
+            &options.client.table.settings.timing,
+        );
         let idle_limit = timing.waiter_ttl(options.ttl);
-        let progress = Mutex::new(Progress { leases: Vec::new(), polled: clock.now() });
+        let progress = Mutex::new(Progress {
+            leases: Vec::new(),
+            polled: clock.now(),
+        });
         let attendance = Arc::new(Attendance {
             clock,
             idle_limit,
@@ -357,7 +425,10 @@ impl Watchdog {
             progress,
         });
         let _entered = options.client.runtime.enter();
-        Self { _task: Owned(spawn(attendance.clone().give_up_unpolled())), attendance }
+        Self {
+            _task: Owned(spawn(attendance.clone().give_up_unpolled())),
+            attendance,
+        }
     }
 }
 
@@ -391,7 +462,13 @@ impl Attendance {
                 let leases = std::mem::take(&mut self.lock().leases);
                 leases.iter().for_each(Watch::withdraw);
             }
-            self.clock.sleep_until(if end <= now { now.plus(self.idle_limit) } else { end }).await;
+            self.clock
+                .sleep_until(if end <= now {
+                    now.plus(self.idle_limit)
+                } else {
+                    end
+                })
+                .await;
         }
     }
 }

@@ -78,7 +78,10 @@ impl LockGuard {
     pub(crate) fn new(entries: impl IntoIterator<Item = Entry>, token: u64) -> Self {
         let entries: SmallVec<_> = entries.into_iter().collect();
         Self {
-            lease: Lease { watches: entries.iter().map(Entry::watch).collect(), token },
+            lease: Lease {
+                watches: entries.iter().map(Entry::watch).collect(),
+                token,
+            },
             entries,
         }
     }
@@ -289,7 +292,9 @@ impl LockGuard {
     /// One guard for each name, all with this guard's token.
     #[cfg(test)]
     pub(crate) fn split(self) -> impl Iterator<Item = Self> {
-        self.entries.into_iter().map(move |entry| Self::new([entry], self.lease.token))
+        self.entries
+            .into_iter()
+            .map(move |entry| Self::new([entry], self.lease.token))
     }
 
     /// Runs `call` for all names at once. A lost lease is reported before any other error.
@@ -302,7 +307,9 @@ impl LockGuard {
         }
         let outcomes = join_all(self.entries.iter().map(call)).await;
         let failed = outcomes.into_iter().filter_map(Result::err);
-        failed.min_by_key(|error| !matches!(error.kind(), ErrorKind::Lost(_))).map_or(Ok(()), Err)
+        failed
+            .min_by_key(|error| !matches!(error.kind(), ErrorKind::Lost(_)))
+            .map_or(Ok(()), Err)
     }
 
     /// The error for the first name whose lease is lost by now.
@@ -316,7 +323,10 @@ impl LockGuard {
 impl fmt::Debug for LockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LockGuard")
-            .field("names", &self.entries.iter().map(Entry::name).collect::<Vec<_>>())
+            .field(
+                "names",
+                &self.entries.iter().map(Entry::name).collect::<Vec<_>>(),
+            )
             .field("fencing_token", &self.lease.token)
             .field("remaining", &self.remaining())
             .finish()
@@ -372,7 +382,11 @@ impl Lease {
 
     /// How much longer the lease stays valid if nothing extends it; see [`LockGuard::remaining`].
     pub fn remaining(&self) -> Duration {
-        self.watches.iter().map(Watch::remaining).min().unwrap_or_default()
+        self.watches
+            .iter()
+            .map(Watch::remaining)
+            .min()
+            .unwrap_or_default()
     }
 
     /// Completes with the reason when the lease is lost or released; see [`LockGuard::lost`].
@@ -410,7 +424,11 @@ impl WaitForLoss {
                 None => pending().await,
             }
         };
-        Self { watches, ends: Box::pin(first), valid_until: Ok(Time::ORIGIN) }
+        Self {
+            watches,
+            ends: Box::pin(first),
+            valid_until: Ok(Time::ORIGIN),
+        }
     }
 }
 

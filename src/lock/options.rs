@@ -64,7 +64,9 @@ impl Options {
     fn wait(&self) -> Wait {
         let settings = &self.client.table.settings;
         let usual = || {
-            settings.wait_timeout.map_or(Wait::WhileMoving(settings.stall_timeout()), Wait::AtMost)
+            settings
+                .wait_timeout
+                .map_or(Wait::WhileMoving(settings.stall_timeout()), Wait::AtMost)
         };
         self.wait.unwrap_or_else(usual)
     }
@@ -78,14 +80,22 @@ impl Options {
         } else {
             self.wait()
         };
-        Limit { wait, since: table.clock.now(), is_attempt, was_blocked: false }
+        Limit {
+            wait,
+            since: table.clock.now(),
+            is_attempt,
+            was_blocked: false,
+        }
     }
 
     /// Validates the options, and returns the resource of each name.
     pub(crate) fn resources(&self) -> Result<Vec<Arc<Resource>>, Error> {
         self.validate().map_err(|kind| self.error(kind))?;
         let prefix = &self.client.table.settings.key_prefix;
-        self.names.iter().map(|name| resource(prefix, name, self.kind).map(Arc::new)).collect()
+        self.names
+            .iter()
+            .map(|name| resource(prefix, name, self.kind).map(Arc::new))
+            .collect()
     }
 
     fn validate(&self) -> Result<(), ErrorKind> {
@@ -100,7 +110,11 @@ impl Options {
         if self.hold.min_hold > MAX_TTL {
             return refuse("min_hold must be at most 69 years");
         }
-        if self.hold.max_hold.is_some_and(|max_hold| max_hold < self.hold.min_hold) {
+        if self
+            .hold
+            .max_hold
+            .is_some_and(|max_hold| max_hold < self.hold.min_hold)
+        {
             return refuse("min_hold must not be longer than max_hold");
         }
         if !self.hold.min_hold.is_zero() && self.server_wait >= self.hold.min_hold {
@@ -108,7 +122,11 @@ impl Options {
                 "wait_for_servers must be shorter than min_hold, or a job can run twice",
             );
         }
-        if self.label.as_ref().is_some_and(|label| !is_printable(label, MAX_LABEL)) {
+        if self
+            .label
+            .as_ref()
+            .is_some_and(|label| !is_printable(label, MAX_LABEL))
+        {
             return refuse("a label must have 1 to 256 bytes, and no control characters");
         }
         Ok(())
@@ -116,16 +134,24 @@ impl Options {
 
     /// Adds a request for `resource` to the driver's table.
     pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
-        let (partition, ttl) = (self.client.partition_of(resource.name()), valid_ttl(self.ttl)?);
-        let (period, now) =
-            (partition.table.settings.timing.period(ttl), partition.table.clock.unix_millis());
+        let (partition, ttl) = (
+            self.client.partition_of(resource.name()),
+            valid_ttl(self.ttl)?,
+        );
+        let (period, now) = (
+            partition.table.settings.timing.period(ttl),
+            partition.table.clock.unix_millis(),
+        );
         let id = HolderId::new(
             Rng.uuid(),
             &partition.id,
             self.label.as_deref(),
             self.kind,
             period,
-            Made { unix_millis: now, min_hold: self.hold.min_hold },
+            Made {
+                unix_millis: now,
+                min_hold: self.hold.min_hold,
+            },
         );
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
         partition.request(resource, self.is_nested, request)
@@ -134,8 +160,11 @@ impl Options {
     /// If the call is a single attempt, waits for a new client to make its first connections.
     pub(crate) async fn wait_for_start(&self) {
         if self.wait() == Wait::ONE_ATTEMPT {
-            let partitions: Vec<_> =
-                self.names.iter().map(|name| self.client.partition_of(name)).collect();
+            let partitions: Vec<_> = self
+                .names
+                .iter()
+                .map(|name| self.client.partition_of(name))
+                .collect();
             for partition in partitions {
                 partition.table.started().await;
             }
@@ -150,7 +179,9 @@ impl Options {
             matches!(error.kind(), ErrorKind::NoQuorum { .. }) && error.is_retryable();
         let is_ready = |name: &String| self.client.partition_of(name).table.can_try(name);
         while is_undecided && self.wait() == Wait::ONE_ATTEMPT && table.clock.now() < limit {
-            table.pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
+            table
+                .pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested)
+                .await;
             if table.refuses(self.is_nested)
                 || table.clock.now() < limit && self.names.iter().all(is_ready)
             {
@@ -182,7 +213,9 @@ impl Options {
             if made >= settings.retry_count {
                 return Err(error);
             }
-            table.pause(settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
+            table
+                .pause(settings.timing.retry_delay.max(PAUSE), self.is_nested)
+                .await;
             entry.update(|request, _| request.ask_all());
         }
     }
@@ -190,7 +223,13 @@ impl Options {
     /// The `tracing` span of a public call with these options.
     pub(crate) fn trace(&self, method: &'static str) -> telemetry::CallSpan {
         let table = &self.client.table;
-        telemetry::CallSpan::new(method, &self.names, self.kind, table.limits.clone(), table.clock)
+        telemetry::CallSpan::new(
+            method,
+            &self.names,
+            self.kind,
+            table.limits.clone(),
+            table.clock,
+        )
     }
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
@@ -204,9 +243,9 @@ impl Options {
 /// Validates a name, and the number of permits requested.
 pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource, Error> {
     let resource = match kind {
-        Kind::Permit { limit, .. } if !(1..=MOST_PERMITS).contains(&limit) => {
-            Err(ErrorKind::invalid(format!("a semaphore must have 1 to {MOST_PERMITS} permits")))
-        }
+        Kind::Permit { limit, .. } if !(1..=MOST_PERMITS).contains(&limit) => Err(
+            ErrorKind::invalid(format!("a semaphore must have 1 to {MOST_PERMITS} permits")),
+        ),
         Kind::Permit { weight, limit } if !(1..=limit).contains(&weight) => {
             Err(ErrorKind::invalid(format!(
                 "a request must ask for 1 to {limit} permits, not {weight}"

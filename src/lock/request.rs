@@ -80,7 +80,10 @@ pub struct LockRequest {
 
 impl LockRequest {
     pub(crate) fn new(client: Arc<Client>, names: Vec<String>, kind: Kind, ttl: Duration) -> Self {
-        Self { options: Some(Options::new(client, names, kind, ttl)), running: None }
+        Self {
+            options: Some(Options::new(client, names, kind, ttl)),
+            running: None,
+        }
     }
 
     /// Waits for at most `limit` in total, even if the queue is moving. The round trips to the
@@ -285,7 +288,10 @@ impl LockRequest {
     /// # }
     /// ```
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
-        let options = Options { wait: Some(Wait::ONE_ATTEMPT), ..self.into_options()? };
+        let options = Options {
+            wait: Some(Wait::ONE_ATTEMPT),
+            ..self.into_options()?
+        };
         let attempt = async {
             match acquire(&options).await {
                 Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => Ok(None),
@@ -330,7 +336,11 @@ impl LockRequest {
     pub async fn enqueue(self) -> Result<Ticket, Error> {
         let options = self.into_options()?;
         let enqueue = async { Acquisition::start(&options).await?.enqueue().await };
-        options.trace("enqueue").run(enqueue, |_| None).await.map(Ticket::new)
+        options
+            .trace("enqueue")
+            .run(enqueue, |_| None)
+            .await
+            .map(Ticket::new)
     }
 
     /// Leader election: runs `work` in one process at a time. If that process fails, another one
@@ -385,7 +395,9 @@ impl LockRequest {
         loop {
             let guard = match lock(&options).await {
                 Err(error) if is_patient && error.is_unsuitable_server() => {
-                    table.pause(table.settings.timing.retry(options.ttl), options.is_nested).await;
+                    table
+                        .pause(table.settings.timing.retry(options.ttl), options.is_nested)
+                        .await;
                     continue;
                 }
                 outcome => outcome?,
@@ -412,17 +424,24 @@ impl LockRequest {
 
     /// Takes the options at the first poll.
     fn begin(&mut self) -> Option<Options> {
-        Some(Options { is_nested: is_under_lease(), ..self.options.take()? })
+        Some(Options {
+            is_nested: is_under_lease(),
+            ..self.options.take()?
+        })
     }
 
     fn into_options(mut self) -> Result<Options, Error> {
-        self.begin().ok_or_else(|| ErrorKind::invalid("the request has already been polled").into())
+        self.begin()
+            .ok_or_else(|| ErrorKind::invalid("the request has already been polled").into())
     }
 }
 
 /// Waits for the guard, in its own `tracing` span.
 async fn lock(options: &Options) -> Result<LockGuard, Error> {
-    options.trace("lock").run(acquire(options), |guard| Some(guard.fencing_token())).await
+    options
+        .trace("lock")
+        .run(acquire(options), |guard| Some(guard.fencing_token()))
+        .await
 }
 
 async fn acquire(options: &Options) -> Result<LockGuard, Error> {

@@ -64,9 +64,14 @@ pub struct Ticket {
 
 impl Ticket {
     pub(crate) fn new(acquisition: Acquisition) -> Self {
-        let spent =
-            acquisition.options().error(ErrorKind::invalid("the ticket has already been used"));
-        Self { acquisition: Some(Box::new(acquisition)), last: 0, spent }
+        let spent = acquisition
+            .options()
+            .error(ErrorKind::invalid("the ticket has already been used"));
+        Self {
+            acquisition: Some(Box::new(acquisition)),
+            last: 0,
+            spent,
+        }
     }
 
     fn entry(&self) -> Option<&Entry> {
@@ -89,9 +94,14 @@ impl Ticket {
     /// Those of the [request](crate::LockRequest#errors). Once the ticket has returned a guard or
     /// an error, it is spent, and further calls fail with [`ErrorKind::InvalidArgument`].
     pub async fn acquire(&mut self) -> Result<LockGuard, Error> {
-        let acquisition = self.acquisition.as_mut().ok_or_else(|| self.spent.clone())?;
+        let acquisition = self
+            .acquisition
+            .as_mut()
+            .ok_or_else(|| self.spent.clone())?;
         let call = acquisition.options().trace("acquire");
-        let outcome = call.run(acquisition.guard(), |guard| Some(guard.fencing_token())).await;
+        let outcome = call
+            .run(acquisition.guard(), |guard| Some(guard.fencing_token()))
+            .await;
         self.last = self.position();
         self.acquisition = None;
         outcome
@@ -99,7 +109,9 @@ impl Ticket {
 
     /// How many waiters are ahead, as last reported by the nodes; 0 means next.
     pub fn position(&self) -> u64 {
-        self.entry().map_or(self.last, |entry| entry.look(|request, _| request.position()))
+        self.entry().map_or(self.last, |entry| {
+            entry.look(|request, _| request.position())
+        })
     }
 
     /// Returns a stream of the current position and every change, until the ticket is used or given
@@ -180,9 +192,16 @@ mod tests {
     async fn a_spent_ticket_keeps_nothing_of_the_client() {
         let redlock = FifoRedlock::in_memory(1);
         let nodes = std::sync::Arc::downgrade(&redlock.client.table);
-        let mut ticket = redlock.lock("r", Duration::from_secs(10)).enqueue().await.unwrap();
+        let mut ticket = redlock
+            .lock("r", Duration::from_secs(10))
+            .enqueue()
+            .await
+            .unwrap();
         let guard = ticket.acquire().await.unwrap();
-        assert_eq!((ticket.position(), ticket.positions().next().await), (0, None));
+        assert_eq!(
+            (ticket.position(), ticket.positions().next().await),
+            (0, None)
+        );
         guard.release().await.unwrap();
         redlock.shutdown(Duration::MAX).await.unwrap();
         drop(redlock);

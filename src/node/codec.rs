@@ -42,8 +42,14 @@ pub(crate) enum Script {
 
 impl Script {
     /// All scripts, in the order of the enum: `script as usize` is the index.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake, Self::Term];
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Batch,
+        Self::Inspect,
+        Self::Revoke,
+        Self::List,
+        Self::Handshake,
+        Self::Term,
+    ];
 
     /// The scripts that a handshake loads as they are. The others are loaded as [`PinnedScript`]s.
     pub(super) const PRELOADED: [Self; 4] =
@@ -73,18 +79,32 @@ impl Script {
                 include_str!("../scripts/release.lua"),
                 include_str!("../scripts/batch.lua"),
             ],
-            Self::Inspect => {
-                &[COUNTER, COMMON, LOCKS, PERMITS, include_str!("../scripts/inspect.lua")]
-            }
-            Self::Revoke => {
-                &[COUNTER, COMMON, LOCKS, PERMITS, include_str!("../scripts/revoke.lua")]
-            }
+            Self::Inspect => &[
+                COUNTER,
+                COMMON,
+                LOCKS,
+                PERMITS,
+                include_str!("../scripts/inspect.lua"),
+            ],
+            Self::Revoke => &[
+                COUNTER,
+                COMMON,
+                LOCKS,
+                PERMITS,
+                include_str!("../scripts/revoke.lua"),
+            ],
             Self::List => &[include_str!("../scripts/list.lua")],
             Self::Handshake => &[include_str!("../scripts/handshake.lua")],
             Self::Term => &[include_str!("failover/term.lua")],
         };
-        let lines = files.iter().flat_map(|file| file.lines()).map(str::trim_start);
-        lines.filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n")
+        let lines = files
+            .iter()
+            .flat_map(|file| file.lines())
+            .map(str::trim_start);
+        lines
+            .filter(|line| !line.starts_with("--"))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     /// The name by which a server knows the script.
@@ -111,7 +131,11 @@ pub(super) struct PinnedScript {
 
 impl PinnedScript {
     pub(super) fn of(script: Script, incarnation: u64) -> Self {
-        Self { script, incarnation, hash: sha1(&Self::code(script, incarnation)) }
+        Self {
+            script,
+            incarnation,
+            hash: sha1(&Self::code(script, incarnation)),
+        }
     }
 
     pub(super) fn hash(&self) -> &str {
@@ -155,7 +179,12 @@ impl Invocation {
         let count = 3 + 3 * keys.len();
         let mut words = Cmd::with_capacity(count, 32 * count);
         words.arg(keys);
-        Self { script, words, keys: keys.len(), answers }
+        Self {
+            script,
+            words,
+            keys: keys.len(),
+            answers,
+        }
     }
 
     /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock, and `nodes` is
@@ -172,27 +201,39 @@ impl Invocation {
         };
         let shared = (nodes <= 2).then(|| shared_counter(prefix));
         let mut keys = Vec::with_capacity(stride * commands.len() + 1);
-        commands.iter().for_each(|command| keys.extend(&command.resource.keys()[..stride]));
+        commands
+            .iter()
+            .for_each(|command| keys.extend(&command.resource.keys()[..stride]));
         keys.extend(shared.as_deref());
-        let (mut call, mut numbers) =
-            (Self::new(Script::Batch, &keys, commands.len()), String::new());
+        let (mut call, mut numbers) = (
+            Self::new(Script::Batch, &keys, commands.len()),
+            String::new(),
+        );
         call.words.arg(deadline).arg(counters);
         for command in commands {
             write_numbers(command, &mut numbers);
-            call.words.arg(name_of(command)).arg(&**command.id.text()).arg(&numbers);
+            call.words
+                .arg(name_of(command))
+                .arg(&**command.id.text())
+                .arg(&numbers);
         }
         call
     }
 
     pub(crate) fn inspect(resource: &Resource) -> Self {
         let mut call = Self::new(Script::Inspect, &resource.keys()[..3], 1);
-        call.words.arg(MOST_REPORTED).arg(u8::from(resource.is_semaphore()));
+        call.words
+            .arg(MOST_REPORTED)
+            .arg(u8::from(resource.is_semaphore()));
         call
     }
 
     pub(crate) fn revoke(resource: &Resource, id: &str, at_once: bool) -> Self {
         let mut call = Self::new(Script::Revoke, &resource.keys()[..3], 1);
-        call.words.arg(id).arg(u8::from(at_once)).arg(u8::from(resource.is_semaphore()));
+        call.words
+            .arg(id)
+            .arg(u8::from(at_once))
+            .arg(u8::from(resource.is_semaphore()));
         call
     }
 
@@ -210,8 +251,11 @@ impl Invocation {
 
     /// See `failover/term.lua`. The action's arguments follow through [`with`](Self::with).
     pub(crate) fn term(prefix: &str, action: &str) -> Self {
-        let mut call =
-            Self::new(Script::Term, &term_keys(prefix).each_ref().map(String::as_str), 1);
+        let mut call = Self::new(
+            Script::Term,
+            &term_keys(prefix).each_ref().map(String::as_str),
+            1,
+        );
         call.words.arg(action);
         call
     }
@@ -238,8 +282,10 @@ impl Invocation {
         match tag {
             None => call.arg(keys.len()).arg(keys),
             Some(tag) => {
-                let mut keys: Vec<_> =
-                    keys.iter().map(|key| [tag.as_bytes(), key].concat()).collect();
+                let mut keys: Vec<_> = keys
+                    .iter()
+                    .map(|key| [tag.as_bytes(), key].concat())
+                    .collect();
                 keys.extend(keys.first().map(|key| [key, ABSENT].concat()));
                 call.arg(keys.len()).arg(keys)
             }
@@ -260,13 +306,23 @@ impl Invocation {
             return Err(Cause::Garbled);
         }
         learn(millis);
-        if answers.is_empty() { Err(Cause::Late) } else { Ok(answers) }
+        if answers.is_empty() {
+            Err(Cause::Late)
+        } else {
+            Ok(answers)
+        }
     }
 }
 
 /// The words of a command.
 pub(crate) fn words(cmd: &Cmd) -> Vec<&[u8]> {
-    let word = |word| if let Arg::Simple(word) = word { Some(word) } else { None };
+    let word = |word| {
+        if let Arg::Simple(word) = word {
+            Some(word)
+        } else {
+            None
+        }
+    };
     cmd.args_iter().filter_map(word).collect()
 }
 
@@ -289,7 +345,15 @@ fn name_of(command: &Command) -> &'static str {
 
 /// Replaces `text` by the numbers that the command needs.
 fn write_numbers(command: &Command, text: &mut String) {
-    let &Command { ttl, hint, expiry, floor, ticket, since, .. } = command;
+    let &Command {
+        ttl,
+        hint,
+        expiry,
+        floor,
+        ticket,
+        since,
+        ..
+    } = command;
     let numbers = match command.op {
         Op::Release => [as_millis(ttl), hint, 0, 0, 0, 0].map(|it| (it > 0).then_some(it)),
         _ => [
@@ -301,7 +365,10 @@ fn write_numbers(command: &Command, text: &mut String) {
             since,
         ],
     };
-    let count = numbers.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
+    let count = numbers
+        .iter()
+        .rposition(Option::is_some)
+        .map_or(0, |last| last + 1);
     text.clear();
     for number in &numbers[..count] {
         match number {
@@ -361,7 +428,11 @@ pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, Cause>> {
 fn reply(answer: &Value, earlier: &[Result<Reply, Cause>]) -> Result<Reply, Cause> {
     match (number(answer), split(answer)) {
         (Some(found @ (0 | 1)), _) => Ok(Reply::Released { found: found == 1 }),
-        (Some(counter), _) => Ok(Reply::Voted { counter, outranked: false, owners: None }),
+        (Some(counter), _) => Ok(Reply::Voted {
+            counter,
+            outranked: false,
+            owners: None,
+        }),
         (_, Some(("foreign", [actual]))) => Ok(Reply::Foreign(Box::new(reply(actual, earlier)?))),
         _ => read(answer, |word, values| long_reply(word, values, earlier)),
     }
@@ -372,8 +443,14 @@ fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, Cause>]) ->
     let owners = |value: &Value| match value {
         Value::Int(0) => Some(None),
         Value::Int(position) => match earlier.get(usize::try_from(*position).ok()? - 1)? {
-            Ok(Reply::Voted { owners: Some(owners), .. })
-            | Ok(Reply::Waiting { in_front: Some([owners, _]), .. }) => Some(Some(owners.clone())),
+            Ok(Reply::Voted {
+                owners: Some(owners),
+                ..
+            })
+            | Ok(Reply::Waiting {
+                in_front: Some([owners, _]),
+                ..
+            }) => Some(Some(owners.clone())),
             _ => None,
         },
         value => list(value).map(Some),
@@ -396,9 +473,13 @@ fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, Cause>]) ->
             outranked: flag(outranked)?,
             owners: owners(votes)?,
         },
-        ("waiting", [ticket, ahead, blocked_for, votes, waiters]) => {
-            waiting(ticket, Some(number(ahead)?), blocked_for, votes, Some(waiters))?
-        }
+        ("waiting", [ticket, ahead, blocked_for, votes, waiters]) => waiting(
+            ticket,
+            Some(number(ahead)?),
+            blocked_for,
+            votes,
+            Some(waiters),
+        )?,
         ("refused", [ticket, blocked_for, votes]) => {
             waiting(ticket, None, blocked_for, votes, None)?
         }
@@ -410,12 +491,17 @@ fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, Cause>]) ->
 
 fn list(value: &Value) -> Option<List> {
     let listed = |value: &Value| {
-        let Value::BulkString(bytes) = value else { return None };
+        let Value::BulkString(bytes) = value else {
+            return None;
+        };
         let id = String::from_utf8_lossy(bytes);
         let uuid = uuid_of(&id).map_or_else(|| digest(&id).into(), |uuid| uuid.as_u128());
         Some(Listed::new(uuid, Kind::split(&id).0))
     };
-    let mut list = array(value)?.iter().map(listed).collect::<Option<Vec<_>>>()?;
+    let mut list = array(value)?
+        .iter()
+        .map(listed)
+        .collect::<Option<Vec<_>>>()?;
     list.sort_unstable();
     Some(list.into())
 }
@@ -465,7 +551,11 @@ pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), Caus
             return None;
         };
         // A key that is not UTF-8 cannot be one of ours.
-        let keys = array(keys)?.iter().filter_map(text).map(str::to_owned).collect();
+        let keys = array(keys)?
+            .iter()
+            .filter_map(text)
+            .map(str::to_owned)
+            .collect();
         Some((keys, Some(digits(text(next)?)?).filter(|next| *next > 0)))
     })
 }
@@ -477,7 +567,9 @@ pub(crate) fn revoked(answers: &[Value]) -> Result<bool, Cause> {
 
 /// A sentinel's reply that names a primary.
 pub(super) fn host_and_port(reply: &Value) -> Option<(&str, u16)> {
-    let [host, port] = array(reply)? else { return None };
+    let [host, port] = array(reply)? else {
+        return None;
+    };
     Some((text(host)?, text(port)?.parse().ok()?))
 }
 
@@ -495,7 +587,11 @@ pub(super) fn sentinel_run_id<'a>(reply: &'a Value, address: (&str, u16)) -> Opt
 
 /// A text in a list of names and values.
 fn field<'a>(list: &'a Value, name: &str) -> Option<&'a str> {
-    text(&array(list)?.chunks_exact(2).find(|field| text(&field[0]) == Some(name))?[1])
+    text(
+        &array(list)?
+            .chunks_exact(2)
+            .find(|field| text(&field[0]) == Some(name))?[1],
+    )
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -518,14 +614,26 @@ pub(super) struct Shards<'a> {
 /// The reply of `CLUSTER SLOTS`. A host is empty if it is the host of the server that replied.
 pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
     fn member(value: &Value) -> Option<ClusterMember<'_>> {
-        let [host, port, rest @ ..] = array(value)? else { return None };
+        let [host, port, rest @ ..] = array(value)? else {
+            return None;
+        };
         let name = rest.get(1).and_then(|details| field(details, "hostname"));
-        let (host, port) = (text(host).unwrap_or_default(), number(port)?.try_into().ok()?);
-        Some(ClusterMember { host, port, id: rest.first().and_then(text), name })
+        let (host, port) = (
+            text(host).unwrap_or_default(),
+            number(port)?.try_into().ok()?,
+        );
+        Some(ClusterMember {
+            host,
+            port,
+            id: rest.first().and_then(text),
+            name,
+        })
     }
     let mut shards = Shards::default();
     for range in array(reply)? {
-        let [first, last, primary, replicas @ ..] = array(range)? else { return None };
+        let [first, last, primary, replicas @ ..] = array(range)? else {
+            return None;
+        };
         let primary = member(primary)?;
         shards.primaries.insert(primary);
         shards.replicas.extend(replicas.iter().filter_map(member));
@@ -540,7 +648,11 @@ pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
 pub(crate) fn push(payload: &str) -> Option<Push> {
     let mut parts = payload.splitn(3, ' ');
     let (expiry, counter) = (digits(parts.next()?)?, digits(parts.next()?)?);
-    Some(Push { request: uuid_of(parts.next()?)?, expiry, counter })
+    Some(Push {
+        request: uuid_of(parts.next()?)?,
+        expiry,
+        counter,
+    })
 }
 
 /// The reply of `TIME`, in milliseconds.
@@ -594,7 +706,9 @@ fn duration(value: &Value) -> Option<Duration> {
 }
 
 fn flag(value: &Value) -> Option<bool> {
-    number(value).filter(|flag| *flag <= 1).map(|flag| flag == 1)
+    number(value)
+        .filter(|flag| *flag <= 1)
+        .map(|flag| flag == 1)
 }
 
 /// Parses digits only; `str::parse` would also accept a sign.
@@ -637,24 +751,54 @@ mod tests {
     #[test]
     fn every_script_is_below_16_kib() {
         for script in Script::ALL {
-            assert!(script.code().len() < 16 * 1024, "{script:?}: {}", script.code().len());
+            assert!(
+                script.code().len() < 16 * 1024,
+                "{script:?}: {}",
+                script.code().len()
+            );
         }
     }
 
     #[test]
     fn every_reply_of_a_batch_is_parsed() {
-        let (one, none) = (List::from([Listed { id: 7, weight: 2, limit: 3 }]), List::default());
+        let (one, none) = (
+            List::from([Listed {
+                id: 7,
+                weight: 2,
+                limit: 3,
+            }]),
+            List::default(),
+        );
         let blocked_for = Duration::from_millis(70);
-        let waiting = |ahead, in_front| Reply::Waiting { ticket: 5, ahead, blocked_for, in_front };
+        let waiting = |ahead, in_front| Reply::Waiting {
+            ticket: 5,
+            ahead,
+            blocked_for,
+            in_front,
+        };
         let (words, expected): (Vec<_>, Vec<_>) = [
-            ("voted 5 1 0", Reply::Voted { counter: 5, outranked: true, owners: None }),
+            (
+                "voted 5 1 0",
+                Reply::Voted {
+                    counter: 5,
+                    outranked: true,
+                    owners: None,
+                },
+            ),
             (
                 "voted 5 0 [id]",
-                Reply::Voted { counter: 5, outranked: false, owners: Some(one.clone()) },
+                Reply::Voted {
+                    counter: 5,
+                    outranked: false,
+                    owners: Some(one.clone()),
+                },
             ),
             ("waiting 5 1 70 0 []", waiting(Some(1), None)),
             // The votes are those that the second reply lists.
-            ("waiting 5 1 70 2 [id]", waiting(Some(1), Some([one.clone(), one.clone()]))),
+            (
+                "waiting 5 1 70 2 [id]",
+                waiting(Some(1), Some([one.clone(), one.clone()])),
+            ),
             ("refused 5 70 [id]", waiting(None, Some([one, none]))),
             ("gone", Reply::Gone),
             ("revoked", Reply::Revoked),
@@ -663,8 +807,16 @@ mod tests {
         .map(|(words, reply)| (answer(words), Ok(reply)))
         .unzip();
         assert_eq!(replies(&words), expected);
-        let voted = Reply::Voted { counter: 2, outranked: false, owners: None };
-        let short = [Reply::Released { found: false }, Reply::Released { found: true }, voted];
+        let voted = Reply::Voted {
+            counter: 2,
+            outranked: false,
+            owners: None,
+        };
+        let short = [
+            Reply::Released { found: false },
+            Reply::Released { found: true },
+            voted,
+        ];
         assert_eq!(replies(&[0, 1, 2].map(Value::Int)), short.map(Ok));
     }
 
@@ -690,9 +842,18 @@ mod tests {
             "won",
             "error 1",
         ];
-        let others =
-            [Value::Nil, Value::Int(-1), Value::Array(vec![]), Value::Set(vec![bulk("gone")])];
-        for value in garbled.map(answer).into_iter().chain(others).chain([bulk("gone")]) {
+        let others = [
+            Value::Nil,
+            Value::Int(-1),
+            Value::Array(vec![]),
+            Value::Set(vec![bulk("gone")]),
+        ];
+        for value in garbled
+            .map(answer)
+            .into_iter()
+            .chain(others)
+            .chain([bulk("gone")])
+        {
             let replies = replies(&[answer("voted 5 0 0"), value.clone()]);
             assert_eq!(replies[1], Err(Cause::Garbled), "{value:?}");
         }
@@ -703,7 +864,10 @@ mod tests {
         assert_eq!(answers(answer("8 gone")), Ok(vec![bulk("gone")]));
         assert_eq!(answers(answer("8")), Err(Cause::Late));
         let garbled = ["8 gone gone", "gone", "9007199254740992 gone"].map(answer);
-        for reply in garbled.into_iter().chain([Value::Array(vec![]), Value::Nil]) {
+        for reply in garbled
+            .into_iter()
+            .chain([Value::Array(vec![]), Value::Nil])
+        {
             assert_eq!(answers(reply), Err(Cause::Garbled));
         }
     }
@@ -712,12 +876,30 @@ mod tests {
     fn a_failed_command_is_classified_by_its_code_in_any_wording() {
         let refused = |code: &str| Cause::Refused(code.to_owned());
         for (message, expected) in [
-            ("WRONGTYPE Operation against a key holding the wrong kind", Cause::NotALock),
-            ("OOM command not allowed when used memory > 'maxmemory'.", refused("OOM")),
-            ("@user_script: 12: -OOM command not allowed when used memory", refused("OOM")),
-            ("@user_script: 12: -READONLY You can't write", refused("READONLY")),
-            ("user_script:40: attempt to compare nil with number", refused("ERR")),
-            ("@user_script: 3: The user executing the script can't access SECRET", refused("ERR")),
+            (
+                "WRONGTYPE Operation against a key holding the wrong kind",
+                Cause::NotALock,
+            ),
+            (
+                "OOM command not allowed when used memory > 'maxmemory'.",
+                refused("OOM"),
+            ),
+            (
+                "@user_script: 12: -OOM command not allowed when used memory",
+                refused("OOM"),
+            ),
+            (
+                "@user_script: 12: -READONLY You can't write",
+                refused("READONLY"),
+            ),
+            (
+                "user_script:40: attempt to compare nil with number",
+                refused("ERR"),
+            ),
+            (
+                "@user_script: 3: The user executing the script can't access SECRET",
+                refused("ERR"),
+            ),
         ] {
             let failed = Value::Array(vec![bulk("error"), bulk(message)]);
             assert_eq!(replies(&[failed]), [Err(expected)], "{message}");
@@ -727,13 +909,17 @@ mod tests {
     #[test]
     fn a_report_shows_values_that_other_programs_wrote() {
         let report_of = |owner: &[u8], waiter: &str| {
-            let Value::Array(mut values) = answer("report owner 8 1 []") else { unreachable!() };
+            let Value::Array(mut values) = answer("report owner 8 1 []") else {
+                unreachable!()
+            };
             values[1] = Value::BulkString(owner.to_vec());
             values.push(Value::Array(vec![answer(waiter)]));
             report(&[Value::Array(values)])
         };
-        let (listed, millis) =
-            (report_of(&[0xff], "w 3 4").expect("a report"), Duration::from_millis);
+        let (listed, millis) = (
+            report_of(&[0xff], "w 3 4").expect("a report"),
+            Duration::from_millis,
+        );
         assert_eq!(listed.owner, Some(("\u{fffd}".to_owned(), millis(8))));
         assert_eq!(listed.waiting, 1);
         assert_eq!(listed.queue, [("w".to_owned(), 3, millis(4))]);
@@ -753,7 +939,12 @@ mod tests {
     #[test]
     fn a_shard_counts_once_and_its_replicas_never() {
         let range = |first, last, primary| {
-            Value::Array(vec![Value::Int(first), Value::Int(last), primary, answer("replica 9 id")])
+            Value::Array(vec![
+                Value::Int(first),
+                Value::Int(last),
+                primary,
+                answer("replica 9 id"),
+            ])
         };
         let reply = Value::Array(vec![
             range(0, 9, answer("a 1 id []")),
@@ -761,43 +952,95 @@ mod tests {
             range(20, 29, answer("a 1 id []")),
         ]);
         let of = |slot| shards(&reply, slot).expect("shards");
-        let a = Some(ClusterMember { host: "a", port: 1, id: Some("id"), name: None });
-        let own = Some(ClusterMember { port: 2, ..ClusterMember::default() });
+        let a = Some(ClusterMember {
+            host: "a",
+            port: 1,
+            id: Some("id"),
+            name: None,
+        });
+        let own = Some(ClusterMember {
+            port: 2,
+            ..ClusterMember::default()
+        });
         assert_eq!(of(0).primaries, [own, a].into_iter().flatten().collect());
-        let named =
-            Value::Array(vec![bulk("1.2.3.4"), Value::Int(1), bulk("id"), answer("hostname a")]);
+        let named = Value::Array(vec![
+            bulk("1.2.3.4"),
+            Value::Int(1),
+            bulk("id"),
+            answer("hostname a"),
+        ]);
         let reply_with_name = Value::Array(vec![range(0, 9, named)]);
         assert_eq!(
             shards(&reply_with_name, 0).expect("shards").owner,
-            Some(ClusterMember { host: "1.2.3.4", port: 1, id: Some("id"), name: Some("a") })
+            Some(ClusterMember {
+                host: "1.2.3.4",
+                port: 1,
+                id: Some("id"),
+                name: Some("a")
+            })
         );
-        assert_eq!([0, 9, 10, 11, 29, 30].map(|slot| of(slot).owner), [a, a, own, None, a, None]);
-        let garbled = [range(0, 9, answer("a 65536")), range(-1, 9, answer("a 1")), answer("0 9")];
+        assert_eq!(
+            [0, 9, 10, 11, 29, 30].map(|slot| of(slot).owner),
+            [a, a, own, None, a, None]
+        );
+        let garbled = [
+            range(0, 9, answer("a 65536")),
+            range(-1, 9, answer("a 1")),
+            answer("0 9"),
+        ];
         for range in garbled {
-            assert!(shards(&Value::Array(vec![range.clone()]), 0).is_none(), "{range:?}");
+            assert!(
+                shards(&Value::Array(vec![range.clone()]), 0).is_none(),
+                "{range:?}"
+            );
         }
     }
 
     #[test]
     fn a_tag_goes_before_each_key_and_before_nothing_else() {
         let words = |cmd: &Cmd| -> Vec<String> {
-            words(cmd).into_iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+            words(cmd)
+                .into_iter()
+                .map(|word| String::from_utf8_lossy(word).into_owned())
+                .collect()
         };
         let handshake = Invocation::handshake(["a", "{b}"], "channel");
         let hash = Script::Handshake.hash();
         assert_eq!(
             words(&handshake.encode(hash, Some("{t}"))),
-            ["EVALSHA", hash, "3", "{t}a", "{t}{b}", "{t}a:redlock-fifo:absent", "channel"]
+            [
+                "EVALSHA",
+                hash,
+                "3",
+                "{t}a",
+                "{t}{b}",
+                "{t}a:redlock-fifo:absent",
+                "channel"
+            ]
         );
     }
 
     #[test]
     fn a_push_is_read_strictly() {
         let request = Uuid::from_u128(7);
-        assert_eq!(push(&format!("5 9 {ID}")), Some(Push { request, expiry: 5, counter: 9 }));
-        for payload in
-            ["", "5", "5 9", "5 9 a:b", "-5 9 ID", "+5 9 ID", "5 9007199254740992 ID", "a b ID"]
-        {
+        assert_eq!(
+            push(&format!("5 9 {ID}")),
+            Some(Push {
+                request,
+                expiry: 5,
+                counter: 9
+            })
+        );
+        for payload in [
+            "",
+            "5",
+            "5 9",
+            "5 9 a:b",
+            "-5 9 ID",
+            "+5 9 ID",
+            "5 9007199254740992 ID",
+            "a b ID",
+        ] {
             assert_eq!(push(&payload.replace("ID", ID)), None, "{payload}");
         }
     }
@@ -805,8 +1048,16 @@ mod tests {
     #[test]
     fn a_clock_is_seconds_and_microseconds() {
         let reply = |seconds: &str, micros: &str| Value::Array(vec![bulk(seconds), bulk(micros)]);
-        assert_eq!(time(&reply("1700000000", "123456")), Some(1_700_000_000_123));
-        for garbled in [reply("9007199254740991", "0"), reply("-1", "0"), answer("x"), Value::Nil] {
+        assert_eq!(
+            time(&reply("1700000000", "123456")),
+            Some(1_700_000_000_123)
+        );
+        for garbled in [
+            reply("9007199254740991", "0"),
+            reply("-1", "0"),
+            answer("x"),
+            Value::Nil,
+        ] {
             assert_eq!(time(&garbled), None);
         }
     }

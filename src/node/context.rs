@@ -44,7 +44,12 @@ pub(crate) struct Context {
 
 /// The last TLS configuration that was built, and the identity in it.
 #[cfg(feature = "tls")]
-type TlsCache = Mutex<Option<(Option<crate::settings::TlsIdentity>, Arc<rustls::ClientConfig>)>>;
+type TlsCache = Mutex<
+    Option<(
+        Option<crate::settings::TlsIdentity>,
+        Arc<rustls::ClientConfig>,
+    )>,
+>;
 
 /// Name resolution and byte streams, which are all that tests replace.
 #[cfg(feature = "test-util")]
@@ -76,7 +81,14 @@ impl Inbox {
     pub(crate) fn new() -> (Self, mpsc::Receiver<Pushed>) {
         let (pushes, receiver) = mpsc::channel(Self::CAPACITY);
         let (reports, notify) = Default::default();
-        (Self { pushes, reports, notify }, receiver)
+        (
+            Self {
+                pushes,
+                reports,
+                notify,
+            },
+            receiver,
+        )
     }
 
     /// Delivers a push, or drops it if the inbox is full. The next poll then finds the vote,

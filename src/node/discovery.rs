@@ -143,7 +143,15 @@ struct HashSlot {
 impl Discovery {
     pub(super) fn new(target: Target, context: Context, connections: VoterConnections) -> Self {
         let ((slot, shards, replicas), lines) = (Default::default(), AtomicUsize::new(1));
-        let discovery = Self { target, context, slot, shards, replicas, lines, connections };
+        let discovery = Self {
+            target,
+            context,
+            slot,
+            shards,
+            replicas,
+            lines,
+            connections,
+        };
         if let Target::Cluster(_) = discovery.target {
             discovery.enter_cluster();
         }
@@ -154,7 +162,13 @@ impl Discovery {
     pub(super) fn enter_cluster(&self) -> bool {
         let may_be_seed = matches!(self.target, Target::Address(_) | Target::Cluster(_));
         may_be_seed
-            && self.slot.set(HashSlot::new(&self.context.settings, self.context.partition)).is_ok()
+            && self
+                .slot
+                .set(HashSlot::new(
+                    &self.context.settings,
+                    self.context.partition,
+                ))
+                .is_ok()
     }
 
     /// Whether the server is one of a group, whether or not it reports replicas.
@@ -174,7 +188,11 @@ impl Discovery {
     /// successor. Two majorities of the sentinels always overlap. Two majorities of a cluster's
     /// primaries need not, because a failover changes the set.
     pub(super) fn lag(&self) -> Duration {
-        if self.has_sentinels() { Duration::ZERO } else { self.context.settings.address_lag }
+        if self.has_sentinels() {
+            Duration::ZERO
+        } else {
+            self.context.settings.address_lag
+        }
     }
 
     /// Adds the address of `endpoint` to its `error`, if the node's name does not show it.
@@ -201,14 +219,27 @@ impl Discovery {
     pub(super) async fn find(&self) -> Result<Endpoint, Cause> {
         let view = match (&self.target, self.slot.get()) {
             (Target::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
-            (Target::Sentinel { sentinels, least, service, login }, _) => {
-                self.ask_sentinels(sentinels, *least, service, login).await?
+            (
+                Target::Sentinel {
+                    sentinels,
+                    least,
+                    service,
+                    login,
+                },
+                _,
+            ) => {
+                self.ask_sentinels(sentinels, *least, service, login)
+                    .await?
             }
             (target, Some(slot)) => self.owner(target.seeds(), slot).await?,
             (Target::Address(address), None) => return Ok(Endpoint::at((**address).clone())),
             (Target::Cluster(_), None) => return Err(error::no_cluster()),
         };
-        Ok(Endpoint::new(view.primary, self.slot.get().map(|slot| slot.tag.clone()), view.known_as))
+        Ok(Endpoint::new(
+            view.primary,
+            self.slot.get().map(|slot| slot.tag.clone()),
+            view.known_as,
+        ))
     }
 
     /// The primary that a majority of all sentinels names. An address may lead to any of them, so
@@ -223,7 +254,10 @@ impl Discovery {
         let mut poll = Poll::default();
         for _ in 0..ROUNDS {
             let lines = self.lines.load(Ordering::Relaxed);
-            poll = Poll { voters: least, ..Poll::default() };
+            poll = Poll {
+                voters: least,
+                ..Poll::default()
+            };
             let queries = lines_to(sentinels, lines)
                 .map(|(sentinel, number)| self.ask_sentinel(sentinel, number, service, login));
             if poll.majority(queries).await.is_some() {
@@ -241,30 +275,62 @@ impl Discovery {
         }
         let (reached, known) = (poll.views.len(), poll.voters);
         if reached >= Quorum::of(known).size() {
-            return Err(poll.failure(|first| Down::NoMajority { role: Role::Sentinel, first }));
+            return Err(poll.failure(|first| Down::NoMajority {
+                role: Role::Sentinel,
+                first,
+            }));
         }
         let is_assumed = known <= least;
-        Err(poll.failure(|first| Down::TooFewSentinels { reached, known, is_assumed, first }))
+        Err(poll.failure(|first| Down::TooFewSentinels {
+            reached,
+            known,
+            is_assumed,
+            first,
+        }))
     }
 
     /// Queries all sentinels that can be reached. A look-up stops at a majority.
     #[cfg(feature = "cli")]
     pub(super) async fn survey(&self) -> Option<Sentinels> {
-        let Target::Sentinel { sentinels, least, service, login } = &self.target else {
+        let Target::Sentinel {
+            sentinels,
+            least,
+            service,
+            login,
+        } = &self.target
+        else {
             return None;
         };
-        let mut poll = Poll { voters: *least, ..Poll::default() };
+        let mut poll = Poll {
+            voters: *least,
+            ..Poll::default()
+        };
         let replies = |lines| {
             let queries = lines_to(sentinels, lines)
                 .map(|(sentinel, number)| self.ask_sentinel(sentinel, number, service, login));
             futures::future::join_all(queries)
         };
-        replies(1).await.into_iter().for_each(|reply| poll.add(reply));
+        replies(1)
+            .await
+            .into_iter()
+            .for_each(|reply| poll.add(reply));
         if poll.views.len() + poll.failures.len() < poll.voters {
-            replies(MOST_LINES).await.into_iter().flatten().for_each(|view| poll.add(Ok(view)));
+            replies(MOST_LINES)
+                .await
+                .into_iter()
+                .flatten()
+                .for_each(|view| poll.add(Ok(view)));
         }
-        let down_after = poll.views.values().filter_map(|it| it.down_after).max().unwrap_or(0);
-        let checks = poll.views.values().map(|view| self.has_quorum(&view.line, service));
+        let down_after = poll
+            .views
+            .values()
+            .filter_map(|it| it.down_after)
+            .max()
+            .unwrap_or(0);
+        let checks = poll
+            .views
+            .values()
+            .map(|view| self.has_quorum(&view.line, service));
         let checks = futures::future::join_all(checks).await;
         Some(Sentinels {
             without_quorum: checks.iter().filter(|check| **check == Some(false)).count(),
@@ -306,12 +372,23 @@ impl Discovery {
     ) -> Option<View> {
         let queries = first.views.values().map(|earlier| async move {
             let (_, server, number) = &earlier.line;
-            let sentinel = sentinels.iter().find(|sentinel| sentinel.server() == server);
+            let sentinel = sentinels
+                .iter()
+                .find(|sentinel| sentinel.server() == server);
             let sentinel = sentinel.ok_or(Cause::Broken)?;
             let view = self.ask_sentinel(sentinel, *number, service, login).await?;
-            if view.voter == earlier.voter { Ok(view) } else { Err(Cause::Broken) }
+            if view.voter == earlier.voter {
+                Ok(view)
+            } else {
+                Err(Cause::Broken)
+            }
         });
-        Poll { voters: first.voters, ..Poll::default() }.majority(queries).await
+        Poll {
+            voters: first.voters,
+            ..Poll::default()
+        }
+        .majority(queries)
+        .await
     }
 
     /// Queries a sentinel over the connection with this `number`.
@@ -344,8 +421,10 @@ impl Discovery {
     ) -> Result<View, Cause> {
         let command =
             |name: &str, service: Option<&str>| cmd("SENTINEL").arg(name).arg(service).clone();
-        let address =
-            (command("get-master-addr-by-name", Some(service)), "sentinel|get-master-addr-by-name");
+        let address = (
+            command("get-master-addr-by-name", Some(service)),
+            "sentinel|get-master-addr-by-name",
+        );
         let commands = [
             address,
             (command("master", Some(service)), "sentinel|master"),
@@ -363,7 +442,10 @@ impl Discovery {
         let primary = login.at(&host, port).ok_or(Cause::Garbled)?;
         Ok(View {
             primary: primary.certified_as(sentinel.host_name()),
-            known_as: KnownAs { epoch: Some(number("config-epoch")?), process },
+            known_as: KnownAs {
+                epoch: Some(number("config-epoch")?),
+                process,
+            },
             voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
             down_after: number("down-after-milliseconds").ok(),
             voter: codec::text(&id?).ok_or(Cause::Garbled)?.to_owned(),
@@ -374,13 +456,22 @@ impl Discovery {
     /// The primary that serves `slot`.
     async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, Cause> {
         let vote = async |shards: Vec<Address>| {
-            let mut poll = Poll { voters: shards.len(), ..Poll::default() };
+            let mut poll = Poll {
+                voters: shards.len(),
+                ..Poll::default()
+            };
             let owner = poll
                 .majority(shards.iter().map(|shard| {
-                    self.view(shard, slot).map_err(|it| error::at(Role::Shard, shard.server(), it))
+                    self.view(shard, slot)
+                        .map_err(|it| error::at(Role::Shard, shard.server(), it))
                 }))
                 .await;
-            owner.ok_or_else(|| poll.failure(|first| Down::NoMajority { role: Role::Shard, first }))
+            owner.ok_or_else(|| {
+                poll.failure(|first| Down::NoMajority {
+                    role: Role::Shard,
+                    first,
+                })
+            })
         };
         let known = self.shards();
         if known.len() >= LEAST_SHARDS
@@ -393,7 +484,10 @@ impl Discovery {
         let mut owner = self.first_view(seeds, slot).await;
         // A seed that is only cut off may still be the primary for other clients. A seed that has
         // stopped cannot be.
-        if owner.as_ref().is_err_and(|error| *error == Cause::ConnectionRefused) {
+        if owner
+            .as_ref()
+            .is_err_and(|error| *error == Cause::ConnectionRefused)
+        {
             let members = [self.shards(), lock(&self.replicas).clone()].concat();
             owner = self.first_view(&members, slot).await;
         }
@@ -440,14 +534,26 @@ impl Discovery {
         let reply = reply?;
         // Some services lack this command.
         let own_id = own_id.as_ref().ok().and_then(codec::text);
-        let Shards { primaries, replicas, owner } =
-            codec::shards(&reply, slot.number).ok_or(Cause::Garbled)?;
+        let Shards {
+            primaries,
+            replicas,
+            owner,
+        } = codec::shards(&reply, slot.number).ok_or(Cause::Garbled)?;
         let owner = owner.ok_or(Down::SlotNotServed)?;
         // A cluster may announce IP addresses, although its certificate has only host names.
         let own_name = self.target.seeds().iter().find_map(Address::host_name);
         // A seed may be a name for all members, so it is no member's own address.
-        let is_seed = self.target.seeds().iter().any(|seed| seed.server() == member.server());
-        let address = |ClusterMember { host, port, id, name }: ClusterMember<'_>| {
+        let is_seed = self
+            .target
+            .seeds()
+            .iter()
+            .any(|seed| seed.server() == member.server());
+        let address = |ClusterMember {
+                           host,
+                           port,
+                           id,
+                           name,
+                       }: ClusterMember<'_>| {
             // A member that has moved may list itself under its old address (Redis issue 4289).
             if id.is_some() && id == own_id && !is_seed {
                 return Some(member.clone());
@@ -457,7 +563,10 @@ impl Discovery {
         *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
         *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
         let primary = address(owner).ok_or(Cause::Garbled)?;
-        let known_as = KnownAs { epoch: None, process: owner.id.map(str::to_owned) };
+        let known_as = KnownAs {
+            epoch: None,
+            process: owner.id.map(str::to_owned),
+        };
         Ok(View {
             primary,
             known_as,
@@ -483,9 +592,13 @@ impl Discovery {
         let limit = self.context.settings.timing.node_timeout;
         match timeout(limit, connection.requests(commands)).await {
             Ok(Ok(replies)) => {
-                let replies =
-                    replies.into_iter().zip(rights).map(|(it, right)| error::required(it, right));
-                Vec::from_iter(replies).try_into().map_err(|_| Cause::Garbled)
+                let replies = replies
+                    .into_iter()
+                    .zip(rights)
+                    .map(|(it, right)| error::required(it, right));
+                Vec::from_iter(replies)
+                    .try_into()
+                    .map_err(|_| Cause::Garbled)
             }
             Ok(Err(error)) if is_kept => Err(error::failure(&error)),
             Ok(Err(error)) => Err(error::in_handshake(&error)),
@@ -500,7 +613,9 @@ impl Discovery {
     /// Forgets connections, so that the next query dials anew.
     fn hang_up(&self, lines: impl IntoIterator<Item = Line>) {
         let mut connections = lock(&self.connections);
-        lines.into_iter().for_each(|line| drop(connections.remove(&line)));
+        lines
+            .into_iter()
+            .for_each(|line| drop(connections.remove(&line)));
     }
 
     /// The connection `line`. A task opens it, because a look-up stops at a majority: the slowest
@@ -511,8 +626,12 @@ impl Discovery {
         let open = || {
             let (endpoint, context) = (Endpoint::at(address.clone()), self.context.clone());
             let kept = match line {
-                (.., 0) => async move { endpoint.open(&context).await }.boxed().shared(),
-                _ => async move { endpoint.open_any(&context).await }.boxed().shared(),
+                (.., 0) => async move { endpoint.open(&context).await }
+                    .boxed()
+                    .shared(),
+                _ => async move { endpoint.open_any(&context).await }
+                    .boxed()
+                    .shared(),
             };
             drop(spawn(kept.clone().map(drop)));
             kept
@@ -533,14 +652,22 @@ impl HashSlot {
     fn new(settings: &Settings, index: usize) -> Self {
         let prefix = &settings.key_prefix;
         if has_tag(prefix) {
-            return Self { number: hash_slot(prefix), tag: "".into() };
+            return Self {
+                number: hash_slot(prefix),
+                tag: "".into(),
+            };
         }
-        let (start, width) =
-            (index * HASH_SLOTS / settings.partitions, HASH_SLOTS / settings.partitions);
+        let (start, width) = (
+            index * HASH_SLOTS / settings.partitions,
+            HASH_SLOTS / settings.partitions,
+        );
         let middle = start + width / 4..start + width - width / 4;
         let candidate = |serial: u32| {
             let tag = format!("{{{prefix}redlock-fifo:{serial}}}");
-            Self { number: hash_slot(&tag), tag: tag.into() }
+            Self {
+                number: hash_slot(&tag),
+                tag: tag.into(),
+            }
         };
         (0..u32::MAX)
             .map(candidate)
@@ -587,7 +714,11 @@ impl Poll {
     /// The error for a poll without a majority. It lasts if too many voters fail for a lasting
     /// cause. Otherwise `outage` makes it from a voter's failure.
     fn failure(&self, outage: impl FnOnce(Option<Box<Cause>>) -> Down) -> Cause {
-        let lasting = self.failures.iter().filter(|error| error.is_lasting()).count();
+        let lasting = self
+            .failures
+            .iter()
+            .filter(|error| error.is_lasting())
+            .count();
         match self.failures.iter().min_by_key(|error| !error.is_lasting()) {
             Some(error) if !Quorum::of(self.voters).possible_without(lasting) => error.clone(),
             first => outage(first.cloned().map(Box::new)).into(),
@@ -610,16 +741,27 @@ mod tests {
     fn partitions_are_spread_evenly_and_never_change() {
         let slots = |slots| {
             (0..slots).map(move |index| {
-                HashSlot::new(&Settings { partitions: slots, ..Settings::default() }, index)
+                HashSlot::new(
+                    &Settings {
+                        partitions: slots,
+                        ..Settings::default()
+                    },
+                    index,
+                )
             })
         };
         for count in [3, 6, 30, 255] {
-            let on =
-                |shard| slots(count).filter(|slot| slot.number * 3 / HASH_SLOTS == shard).count();
+            let on = |shard| {
+                slots(count)
+                    .filter(|slot| slot.number * 3 / HASH_SLOTS == shard)
+                    .count()
+            };
             assert_eq!([0, 1, 2].map(on), [count / 3; 3]);
         }
         assert_eq!(
-            slots(3).map(|slot| slot.tag.to_string()).collect::<Vec<_>>(),
+            slots(3)
+                .map(|slot| slot.tag.to_string())
+                .collect::<Vec<_>>(),
             ["{redlock-fifo:21}", "{redlock-fifo:1}", "{redlock-fifo:0}"]
         );
     }

@@ -38,7 +38,9 @@ pub(super) fn failure(error: &RedisError) -> Cause {
 /// Classifies a command that failed inside a script. Redis 6 puts the source location in front of
 /// some messages: `@user_script: 12: -OOM command not allowed …`.
 pub(super) fn in_script(message: &str) -> Cause {
-    let placed = message.strip_prefix("@user_script: ").and_then(|rest| rest.split_once(": "));
+    let placed = message
+        .strip_prefix("@user_script: ")
+        .and_then(|rest| rest.split_once(": "));
     let message = placed.map_or(message, |(_, message)| message.trim_start_matches('-'));
     refusal(message.split(' ').next().unwrap_or_default(), "")
 }
@@ -136,10 +138,18 @@ pub(super) fn no_cluster() -> Cause {
 pub(super) fn at(role: Role, server: &str, cause: Cause) -> Cause {
     let server = server.to_owned();
     match cause {
-        Cause::WrongServer(problem) => {
-            WrongServer::At { role, server, problem: Box::new(problem) }.into()
+        Cause::WrongServer(problem) => WrongServer::At {
+            role,
+            server,
+            problem: Box::new(problem),
         }
-        cause => Down::At { role, server, cause: Box::new(cause) }.into(),
+        .into(),
+        cause => Down::At {
+            role,
+            server,
+            cause: Box::new(cause),
+        }
+        .into(),
     }
 }
 
@@ -164,7 +174,9 @@ fn is_full(error: &RedisError) -> bool {
 /// Whether the server accepted the connection, and then closed it.
 fn is_closed(error: &RedisError) -> bool {
     let text = error.to_string().to_ascii_lowercase();
-    ["broken pipe", "reset by peer", "unexpected end"].iter().any(|cause| text.contains(cause))
+    ["broken pipe", "reset by peer", "unexpected end"]
+        .iter()
+        .any(|cause| text.contains(cause))
 }
 
 fn forbids_command(detail: &str) -> bool {
@@ -187,7 +199,10 @@ mod tests {
 
     fn refused(line: &str) -> RedisError {
         let reply = parse_redis_value(format!("-{line}\r\n").as_bytes()).expect("an error reply");
-        reply.extract_error().map(|_: Value| ()).expect_err("an error")
+        reply
+            .extract_error()
+            .map(|_: Value| ())
+            .expect_err("an error")
     }
 
     #[test]
@@ -198,10 +213,19 @@ mod tests {
             ("OOM command not allowed", code("OOM")),
             ("BUSY a script runs", code("BUSY")),
             ("WRONGTYPE Operation against", Cause::NotALock),
-            ("NOAUTH Authentication required.", wrong(WrongServer::NeedsAuthentication)),
-            ("WRONGPASS invalid pair", wrong(WrongServer::NeedsAuthentication)),
+            (
+                "NOAUTH Authentication required.",
+                wrong(WrongServer::NeedsAuthentication),
+            ),
+            (
+                "WRONGPASS invalid pair",
+                wrong(WrongServer::NeedsAuthentication),
+            ),
             ("READONLY You can't write", code("READONLY")),
-            ("ERR DB index is out of range", unsupported("the server has no such database")),
+            (
+                "ERR DB index is out of range",
+                unsupported("the server has no such database"),
+            ),
             (
                 "NOPERM this user has no permissions to run the 'evalsha' command",
                 lacking("evalsha"),
@@ -216,11 +240,19 @@ mod tests {
 
     #[test]
     fn only_a_lasting_refusal_rules_out_pushes() {
-        for line in ["ERR unknown command", "NOPERM no access", "NOPROTO unsupported", "NOAUTH no"]
-        {
+        for line in [
+            "ERR unknown command",
+            "NOPERM no access",
+            "NOPROTO unsupported",
+            "NOAUTH no",
+        ] {
             assert!(refuses_pushes(&refused(line)), "{line}");
         }
-        for line in ["BUSY a script runs", "LOADING the dataset", "WRONGPASS invalid pair"] {
+        for line in [
+            "BUSY a script runs",
+            "LOADING the dataset",
+            "WRONGPASS invalid pair",
+        ] {
             assert!(!refuses_pushes(&refused(line)), "{line}");
         }
     }
@@ -228,8 +260,13 @@ mod tests {
     #[test]
     fn errors_omit_text_that_the_server_echoes() {
         let long = format!("{} x", "A".repeat(33));
-        for line in ["hunter2", "hunter2 x", "ERR unknown command 'AUTH' 'hunter2'", "é x", &long]
-        {
+        for line in [
+            "hunter2",
+            "hunter2 x",
+            "ERR unknown command 'AUTH' 'hunter2'",
+            "é x",
+            &long,
+        ] {
             let error = failure(&refused(line));
             assert_eq!(error, Cause::Refused("ERR".to_owned()), "{line}");
         }

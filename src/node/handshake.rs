@@ -64,19 +64,27 @@ pub(super) async fn handshake(
         info::command("memory"),
         cmd("TIME"),
         empty_write(connection, context),
-        cmd("EXISTS").arg(connection.key(&term_keys(&context.settings.key_prefix)[0])).clone(),
+        cmd("EXISTS")
+            .arg(connection.key(&term_keys(&context.settings.key_prefix)[0]))
+            .clone(),
     ];
-    let mut cmds: Vec<_> = first.into_iter().chain(Script::PRELOADED.map(Script::load)).collect();
+    let mut cmds: Vec<_> = first
+        .into_iter()
+        .chain(Script::PRELOADED.map(Script::load))
+        .collect();
     if !connection.is_supplied() {
         cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
     }
     cmds.extend(connection.tag().map(|_| cmd("CLUSTER").arg("MYID").clone()));
     let sent = context.clock.now();
-    let mut replies =
-        connection.requests(cmds).await.map_err(|error| error::in_handshake(&error))?;
+    let mut replies = connection
+        .requests(cmds)
+        .await
+        .map_err(|error| error::in_handshake(&error))?;
     let received = context.clock.now();
-    let member_id =
-        connection.tag().and_then(|_| Some(codec::text(&replies.pop()?.ok()?)?.to_owned()));
+    let member_id = connection
+        .tag()
+        .and_then(|_| Some(codec::text(&replies.pop()?.ok()?)?.to_owned()));
     // Only operators read the name, so the server may refuse it.
     replies.truncate(6 + Script::PRELOADED.len());
     let Ok([server, replication, memory, time, write, record, loads @ ..]) =
@@ -99,7 +107,10 @@ pub(super) async fn handshake(
     }
     let incarnation = Incarnation {
         // Zero stands for an unknown incarnation.
-        id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
+        id: identity
+            .run_id
+            .as_deref()
+            .map_or(0, |run_id| digest(run_id) | 1),
         earliest_start: identity.earliest_start(sent, received, into),
         latest_start: identity.up_since(received, into),
         has_uptime: identity.has_uptime(),
@@ -107,8 +118,14 @@ pub(super) async fn handshake(
     let [batch, term] =
         [Script::Batch, Script::Term].map(|it| PinnedScript::of(it, incarnation.id));
     // The probe follows the subscription, which it must see (R4).
-    let (subscribe, probe) = (subscribe(connection, context, listen), probe(connection, context));
-    let has_had_replica = identity.replication.as_ref().is_some_and(|found| found.has_backlog);
+    let (subscribe, probe) = (
+        subscribe(connection, context, listen),
+        probe(connection, context),
+    );
+    let has_had_replica = identity
+        .replication
+        .as_ref()
+        .is_some_and(|found| found.has_backlog);
     let (loaded, is_subscribed, is_heard, has_keys, is_watched) = join5(
         connection.request(&batch.load()),
         subscribe,
@@ -120,11 +137,22 @@ pub(super) async fn handshake(
     has_keys?;
     error::required(loaded, "script|load")?;
     let listens = is_heard? & is_subscribed?;
-    let clock = NodeClock { micros: millis * 1000, at: received };
+    let clock = NodeClock {
+        micros: millis * 1000,
+        at: received,
+    };
     let (eviction, refusal) = (Eviction::of(memory), refusal(write));
-    let Identity { run_id, replication, .. } = identity;
+    let Identity {
+        run_id,
+        replication,
+        ..
+    } = identity;
     Ok(ServerInfo {
-        process: if connection.tag().is_some() { member_id } else { run_id.clone() },
+        process: if connection.tag().is_some() {
+            member_id
+        } else {
+            run_id.clone()
+        },
         has_record: record == Ok(Value::Int(1)),
         run_id,
         incarnation,
@@ -142,36 +170,52 @@ pub(super) async fn handshake(
 /// Whether sentinels watch the server. Each of them subscribes to this channel there.
 async fn is_watched(connection: &Connection) -> bool {
     let count = cmd("PUBSUB").arg(&["NUMSUB", "__sentinel__:hello"]).clone();
-    let Ok(reply) = connection.request(&count).await else { return false };
+    let Ok(reply) = connection.request(&count).await else {
+        return false;
+    };
     let subscribers = match &reply {
         Value::Array(pair) => pair.get(1),
         _ => None,
     };
-    subscribers.and_then(codec::number).is_some_and(|subscribers| subscribers > 0)
+    subscribers
+        .and_then(codec::number)
+        .is_some_and(|subscribers| subscribers > 0)
 }
 
 /// A write that changes nothing, since its key never exists. A server that is full or cannot
 /// persist refuses it.
 pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
-    let key = connection.key(&format!("{}{{{}}}", context.settings.key_prefix, context.channel));
+    let key = connection.key(&format!(
+        "{}{{{}}}",
+        context.settings.key_prefix, context.channel
+    ));
     cmd("SET").arg(key).arg(&["", "XX"]).clone()
 }
 
 /// Why the server refused an [`empty_write`]. A user who may not access its key may still access
 /// the real lock keys.
 pub(super) fn refusal(reply: RedisResult<Value>) -> Option<Cause> {
-    reply.err().filter(|error| error.code() != Some("NOPERM")).as_ref().map(error::failure)
+    reply
+        .err()
+        .filter(|error| error.code() != Some("NOPERM"))
+        .as_ref()
+        .map(error::failure)
 }
 
 /// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a
 /// handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, Cause> {
-    let replies =
-        connection.requests(vec![info::command("server"), info::command("replication")]).await;
+    let replies = connection
+        .requests(vec![info::command("server"), info::command("replication")])
+        .await;
     let replies = replies.map_err(|error| error::in_handshake(&error))?;
     let [server, replication] = replies.try_into().map_err(|_| error::not_redis())?;
     let identity = Identity::of(server, replication)?;
-    if identity.is_replica { Err(Cause::Replica) } else { Ok(identity.run_id) }
+    if identity.is_replica {
+        Err(Cause::Replica)
+    } else {
+        Ok(identity.run_id)
+    }
 }
 
 /// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts
@@ -217,9 +261,13 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause
 /// user who may access neither may still have access to the real names.
 async fn check_key_patterns(connection: &Connection, context: &Context) -> Result<(), Cause> {
     let prefix = &context.settings.key_prefix;
-    let Ok(resource) = Resource::lock(prefix, "redlock-fifo-probe") else { return Ok(()) };
+    let Ok(resource) = Resource::lock(prefix, "redlock-fifo-probe") else {
+        return Ok(());
+    };
     let exists = |key: &&str| cmd("EXISTS").arg(connection.key(key)).clone();
-    let replies = connection.requests(resource.keys()[..2].iter().map(exists).collect()).await;
+    let replies = connection
+        .requests(resource.keys()[..2].iter().map(exists).collect())
+        .await;
     match replies.as_deref() {
         Ok([Ok(_), Err(error)]) if error.code() == Some("NOPERM") => {
             Err(error::lacking(&format!("~{{{prefix}*")))

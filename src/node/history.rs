@@ -99,7 +99,9 @@ impl KnownServers {
     pub(super) fn start_of(&self, index: NodeIndex, session: &Session, now: Time) -> Time {
         let (incarnation, run_id) = (session.found.incarnation, &session.found.run_id);
         self.with_history(index, session, |history| {
-            let Some(former) = &history.former else { return incarnation.latest_start };
+            let Some(former) = &history.former else {
+                return incarnation.latest_start;
+            };
             if former.run_id == *run_id && !former.moved {
                 incarnation.latest_start.max(former.up_since)
             } else if former.was_beside(incarnation.earliest_start) {

@@ -50,7 +50,10 @@ impl Replication {
     }
 
     pub(super) fn heard_replicas(&self) -> usize {
-        self.replicas.iter().filter(|replica| replica.is_heard).count()
+        self.replicas
+            .iter()
+            .filter(|replica| replica.is_heard)
+            .count()
     }
 
     /// Whether every attached replica has acknowledged the stream up to `offset`.
@@ -94,7 +97,9 @@ impl Identity {
         let version = server("redis_version").ok_or_else(error::not_redis)?;
         let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
         if !valkey && parse_version(version) < Some(OLDEST) {
-            let version = Some(version).filter(|version| is_version(version)).unwrap_or("unknown");
+            let version = Some(version)
+                .filter(|version| is_version(version))
+                .unwrap_or("unknown");
             return Err(too_old(version));
         }
         // Valkey 8 renamed this field.
@@ -157,7 +162,12 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
             .strip_prefix("slave")?
             .trim_start_matches(|it: char| it.is_ascii_digit())
             .strip_prefix(':')?;
-        let field = |key| fields.trim().split(',').find_map(|field| field.strip_prefix(key));
+        let field = |key| {
+            fields
+                .trim()
+                .split(',')
+                .find_map(|field| field.strip_prefix(key))
+        };
         // A replica that is still loading has acknowledged nothing.
         let offset = field("offset=").filter(|_| field("state=") == Some("online"));
         // A backup tool, such as `redis-cli --rdb`, is listed without a port, and cannot be
@@ -177,7 +187,10 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
     Some(Replication {
         is_primary: field(&info, "role")? == "master",
         id: field(&info, "master_replid")?.to_owned(),
-        former_id: former_id.bytes().any(|digit| digit != b'0').then(|| former_id.to_owned()),
+        former_id: former_id
+            .bytes()
+            .any(|digit| digit != b'0')
+            .then(|| former_id.to_owned()),
         offset: field(&info, "master_repl_offset")?.parse().ok()?,
         replicas: info.lines().filter_map(replica).collect(),
         has_backlog: field(&info, "repl_backlog_active") == Some("1"),
@@ -214,11 +227,15 @@ fn info_text(reply: &Value) -> Result<String, Cause> {
 
 fn field<'a>(info: &'a str, key: &str) -> Option<&'a str> {
     let mut fields = info.lines().filter_map(|line| line.split_once(':'));
-    fields.find(|(name, _)| *name == key).map(|(_, value)| value.trim())
+    fields
+        .find(|(name, _)| *name == key)
+        .map(|(_, value)| value.trim())
 }
 
 fn too_old(version: &str) -> Cause {
-    error::unsupported(format!("the server is too old: {version} (6.2 or later is required)"))
+    error::unsupported(format!(
+        "the server is too old: {version} (6.2 or later is required)"
+    ))
 }
 
 fn parse_version(version: &str) -> Option<(u32, u32)> {
@@ -249,8 +266,10 @@ impl Eviction {
         let maxmemory = field(&memory, "maxmemory")?.parse().ok()?;
         // Without a limit, which is a server's default, the memory is never full, whatever the
         // policy.
-        (policy != "noeviction" && maxmemory > 0)
-            .then(|| Self { policy: policy.to_owned(), maxmemory })
+        (policy != "noeviction" && maxmemory > 0).then(|| Self {
+            policy: policy.to_owned(),
+            maxmemory,
+        })
     }
 }
 
@@ -283,7 +302,10 @@ mod tests {
         let found = identity(SERVER, MASTER).expect("a node");
         assert_eq!(found.run_id.as_deref(), Some("0123abcd"));
         let now = Time::default().plus(Duration::from_secs(100));
-        assert_eq!(now.since(found.up_since(now, Duration::ZERO)), Duration::from_secs(30));
+        assert_eq!(
+            now.since(found.up_since(now, Duration::ZERO)),
+            Duration::from_secs(30)
+        );
     }
 
     #[test]
@@ -295,7 +317,9 @@ mod tests {
             SERVER.replace("uptime", "up"),
         ] {
             assert_eq!(
-                identity(&server, MASTER).expect("a node").up_since(now, Duration::ZERO),
+                identity(&server, MASTER)
+                    .expect("a node")
+                    .up_since(now, Duration::ZERO),
                 now
             );
         }
@@ -305,16 +329,35 @@ mod tests {
     fn a_server_that_cannot_be_a_node_is_rejected() {
         let sentinel = "the server is a sentinel (use a redis+sentinel:// URL)";
         let cases = [
-            (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
-            (SERVER.replace("7.0.15", "hunter 2"), MASTER, too_old("unknown")),
-            (SERVER.replace("redis_version", "x"), MASTER, error::not_redis()),
-            (SERVER.replace("standalone", "sentinel"), MASTER, error::unsupported(sentinel)),
+            (
+                SERVER.replace("7.0.15", "6.0.16"),
+                MASTER,
+                too_old("6.0.16"),
+            ),
+            (
+                SERVER.replace("7.0.15", "hunter 2"),
+                MASTER,
+                too_old("unknown"),
+            ),
+            (
+                SERVER.replace("redis_version", "x"),
+                MASTER,
+                error::not_redis(),
+            ),
+            (
+                SERVER.replace("standalone", "sentinel"),
+                MASTER,
+                error::unsupported(sentinel),
+            ),
         ];
         for (server, replication, expected) in cases {
             assert_eq!(identity(&server, replication), Err(expected), "{server}");
         }
         for version in ["6.2.0", "6.2", "8.0.0-rc1", "10.1"] {
-            assert!(identity(&SERVER.replace("7.0.15", version), MASTER).is_ok(), "{version}");
+            assert!(
+                identity(&SERVER.replace("7.0.15", version), MASTER).is_ok(),
+                "{version}"
+            );
         }
         let valkey = SERVER.replace("7.0.15", "x") + "valkey_version:9.0.0\r\n";
         let valkey = valkey.replace("redis_mode", "server_mode");
@@ -355,12 +398,20 @@ mod tests {
         };
         assert_eq!(of(LONE), lone);
         assert!(!lone.has_peers());
-        let (promoted, left) =
-            (of(&LONE.replace(":0000", ":00c0")), of(&LONE.replace("active:0", "active:1")));
+        let (promoted, left) = (
+            of(&LONE.replace(":0000", ":00c0")),
+            of(&LONE.replace("active:0", "active:1")),
+        );
         assert_eq!(promoted.former_id.as_deref(), Some("00c0"));
         assert!(promoted.has_peers() && left.has_backlog);
         let replica = of(&(LONE.replace("role:master", "role:slave") + "slave_repl_offset:70\r\n"));
-        assert_eq!(replica, Replication { is_primary: false, ..lone });
+        assert_eq!(
+            replica,
+            Replication {
+                is_primary: false,
+                ..lone
+            }
+        );
     }
 
     #[test]
@@ -382,13 +433,25 @@ mod tests {
             offset,
             is_heard,
         });
-        assert_eq!(replication_of(&info).expect("all fields").replicas, expected);
+        assert_eq!(
+            replication_of(&info).expect("all fields").replicas,
+            expected
+        );
     }
 
     #[test]
     fn replication_is_unknown_if_a_field_is_missing() {
-        for field in ["role:", "master_replid:", "master_replid2:", "master_repl_offset:"] {
-            assert_eq!(replication_of(&LONE.replace(field, "other:")), None, "{field}");
+        for field in [
+            "role:",
+            "master_replid:",
+            "master_replid2:",
+            "master_repl_offset:",
+        ] {
+            assert_eq!(
+                replication_of(&LONE.replace(field, "other:")),
+                None,
+                "{field}"
+            );
         }
         assert_eq!(replication(&Value::Nil), None);
     }
@@ -403,7 +466,12 @@ mod tests {
 
     #[test]
     fn every_policy_but_one_drops_keys_with_a_ttl() {
-        for policy in ["allkeys-lru", "allkeys-random", "volatile-lfu", "volatile-ttl"] {
+        for policy in [
+            "allkeys-lru",
+            "allkeys-random",
+            "volatile-lfu",
+            "volatile-ttl",
+        ] {
             let eviction = found("1000", policy).expect(policy);
             assert_eq!((&*eviction.policy, eviction.maxmemory), (policy, 1000));
         }

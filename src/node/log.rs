@@ -115,11 +115,18 @@ impl NodeLog {
     /// Logs the failover that began a term, and the end of its pause.
     pub(super) fn term(&mut self, term: &TermState, now: Time) {
         let previous = self.term.replace(term.id.clone());
-        let Some((takeover, recovery)) = term.takeover.zip(term.recovery.as_ref()) else { return };
+        let Some((takeover, recovery)) = term.takeover.zip(term.recovery.as_ref()) else {
+            return;
+        };
         let left = takeover.opens.since(now);
         // A failover that was over before this client first connected is no news.
         if previous != self.term && (previous.is_some() || !left.is_zero()) {
-            telemetry::failover(&self.name, left, recovery, term.objection.map(Objection::text));
+            telemetry::failover(
+                &self.name,
+                left,
+                recovery,
+                term.objection.map(Objection::text),
+            );
             self.is_paused = true;
         }
         if left.is_zero() && std::mem::take(&mut self.is_paused) {

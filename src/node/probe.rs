@@ -116,43 +116,81 @@ pub struct ClientList {
 /// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
 /// name is not valid.
 pub fn keys(prefix: &str, name: &str) -> Vec<String> {
-    let both = [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
-    both.iter().flatten().flat_map(Resource::keys).map(str::to_owned).collect()
+    let both = [
+        Resource::lock(prefix, name),
+        Resource::semaphore(prefix, name),
+    ];
+    both.iter()
+        .flatten()
+        .flat_map(Resource::keys)
+        .map(str::to_owned)
+        .collect()
 }
 
 pub(crate) async fn probe(target: Target, context: Context) -> Probe {
-    let (node, discovery) =
-        (target.name(context.index), Discovery::new(target, context.clone(), Default::default()));
+    let (node, discovery) = (
+        target.name(context.index),
+        Discovery::new(target, context.clone(), Default::default()),
+    );
     let server = match server(&discovery, &context).await {
         Err(Cause::WrongServer(WrongServer::InCluster)) if discovery.enter_cluster() => {
             server(&discovery, &context).await
         }
         server => server,
     };
-    Probe { node, server, sentinels: discovery.survey().await }
+    Probe {
+        node,
+        server,
+        sentinels: discovery.survey().await,
+    }
 }
 
 /// The connections of the node's server, if it lists them.
 pub(crate) async fn client_list(target: Target, context: Context) -> Option<ClientList> {
-    let endpoint = Discovery::new(target, context.clone(), Default::default()).find().await.ok()?;
+    let endpoint = Discovery::new(target, context.clone(), Default::default())
+        .find()
+        .await
+        .ok()?;
     let db = endpoint.address()?.db();
     let mut connection = endpoint.open(&context).await.ok()?.detach()?;
-    let text = redis::cmd("CLIENT").arg("LIST").query_async(&mut connection).await.ok()?;
+    let text = redis::cmd("CLIENT")
+        .arg("LIST")
+        .query_async(&mut connection)
+        .await
+        .ok()?;
     Some(ClientList { text, db })
 }
 
 async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, Cause> {
     let asked = context.clock.now();
     let mut endpoint = discovery.find().await?;
-    endpoint.resolve(context).await.map_err(|error| discovery.locate(&endpoint, error))?;
+    endpoint
+        .resolve(context)
+        .await
+        .map_err(|error| discovery.locate(&endpoint, error))?;
     let look_up_time = context.clock.now().since(asked);
     let known = KnownServers::default();
-    let primary =
-        Primary::open(&endpoint, context.clock.now(), 0, discovery, &known, context).await;
+    let primary = Primary::open(
+        &endpoint,
+        context.clock.now(),
+        0,
+        discovery,
+        &known,
+        context,
+    )
+    .await;
     let primary = primary.map_err(|error| discovery.locate(&endpoint, error))?;
     let delay = primary.term_lease();
-    let task = Task { primary: &primary, discovery, context };
-    let term = if delay.is_some() { task.inspect().await? } else { TermState::default() };
+    let task = Task {
+        primary: &primary,
+        discovery,
+        context,
+    };
+    let term = if delay.is_some() {
+        task.inspect().await?
+    } else {
+        TermState::default()
+    };
     // What a new client would make of this server alone.
     let (now, timing) = (context.clock.now(), &context.settings.timing);
     let status = Status {
@@ -161,14 +199,24 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         resumes: None,
     };
     let pause = Nodes::new(vec![status], timing).grace(0, now);
-    let Session { found, connection, .. } = primary.session;
+    let Session {
+        found, connection, ..
+    } = primary.session;
     let stats = info::command("stats");
-    let stats = timeout(endpoint.connect_timeout(context), connection.request(&stats)).await;
-    let attachments =
-        found.replication.as_ref().and_then(|it| info::attachments(it, &stats.ok()?.ok()?));
+    let stats = timeout(
+        endpoint.connect_timeout(context),
+        connection.request(&stats),
+    )
+    .await;
+    let attachments = found
+        .replication
+        .as_ref()
+        .and_then(|it| info::attachments(it, &stats.ok()?.ok()?));
     let tag = connection.tag().unwrap_or_default().to_owned();
     let (Some(own), Some(address)) = (connection.detach(), endpoint.address()) else {
-        return Err(error::unsupported("a supplied connection cannot be examined"));
+        return Err(error::unsupported(
+            "a supplied connection cannot be examined",
+        ));
     };
     let trial = async |_| {
         timeout(
@@ -179,10 +227,18 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         .ok()?
         .ok()
     };
-    if join_all((0..TRIALS).map(trial)).await.into_iter().flatten().any(|it| it != found.run_id) {
+    if join_all((0..TRIALS).map(trial))
+        .await
+        .into_iter()
+        .flatten()
+        .any(|it| it != found.run_id)
+    {
         return Err(WrongServer::SeveralServers.into());
     }
-    let replicas = found.replication.iter().flat_map(|replication| &replication.replicas);
+    let replicas = found
+        .replication
+        .iter()
+        .flat_map(|replication| &replication.replicas);
     let replicas = join_all(replicas.map(|replica| reach(&endpoint, replica, context))).await;
     Ok(ProbedServer {
         connection: own,
@@ -213,7 +269,10 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
 }
 
 async fn reach(primary: &Endpoint, replica: &Replica, context: &Context) -> ProbedReplica {
-    let log_in = timeout(primary.connect_timeout(context), log_in(primary, replica, context));
+    let log_in = timeout(
+        primary.connect_timeout(context),
+        log_in(primary, replica, context),
+    );
     ProbedReplica {
         address: format!("{}:{}", replica.host, replica.port),
         connection: log_in.await.unwrap_or(Err(Cause::TimedOut)),
@@ -227,12 +286,19 @@ async fn log_in(
     context: &Context,
 ) -> Result<MultiplexedConnection, Cause> {
     let primary = primary.address().ok_or(Cause::Garbled)?;
-    let address = primary.at(&replica.host, replica.port).ok_or(Cause::Garbled)?;
-    let connection = Endpoint::at(address.certified_as(primary.host_name())).open(context).await?;
+    let address = primary
+        .at(&replica.host, replica.port)
+        .ok_or(Cause::Garbled)?;
+    let connection = Endpoint::at(address.certified_as(primary.host_name()))
+        .open(context)
+        .await?;
 
     let load = redis::cmd("SCRIPT").arg("LOAD").arg(EMPTY_SCRIPT).clone();
     error::required(connection.request(&load).await, "script|load")?;
-    let run = redis::cmd("EVALSHA").arg(codec::sha1(EMPTY_SCRIPT)).arg(0).clone();
+    let run = redis::cmd("EVALSHA")
+        .arg(codec::sha1(EMPTY_SCRIPT))
+        .arg(0)
+        .clone();
     error::required(connection.request(&run).await, "evalsha")?;
 
     connection.detach().ok_or(Cause::Garbled)

@@ -58,7 +58,10 @@ impl Session {
         context: &Context,
         counts_push: impl Fn() -> bool + Clone + Send + Sync + 'static,
     ) -> Result<Self, Cause> {
-        for listens in [true, false].into_iter().filter(|listens| !listens || endpoint.can_push()) {
+        for listens in [true, false]
+            .into_iter()
+            .filter(|listens| !listens || endpoint.can_push())
+        {
             let open = Self::try_open(endpoint, id, context, listens, counts_push.clone());
             let opened = timeout(endpoint.connect_timeout(context), open).await;
             if let Some(session) = opened.unwrap_or(Err(Cause::TimedOut))? {
@@ -100,8 +103,18 @@ impl Session {
 
     /// The connection as the protocol sees it.
     pub(super) fn info(&self, takeover: Option<Takeover>) -> SessionInfo {
-        let ServerInfo { incarnation, listens: pushes, .. } = self.found;
-        SessionInfo { id: self.id, incarnation, clock: *lock(&self.node_clock), pushes, takeover }
+        let ServerInfo {
+            incarnation,
+            listens: pushes,
+            ..
+        } = self.found;
+        SessionInfo {
+            id: self.id,
+            incarnation,
+            clock: *lock(&self.node_clock),
+            pushes,
+            takeover,
+        }
     }
 
     /// Takes the outcome of a script that was called at `sent`, and returns its replies.
@@ -121,7 +134,10 @@ impl Session {
         // A reply of the wrong shape may be another call's, so later replies may be shifted too.
         let answers = invocation.replies(reply, |millis| self.learn_clock(millis, sent, received));
         let answers = answers.inspect_err(|error| self.judge(error))?;
-        answers.iter().filter_map(codec::failure).for_each(|error| self.judge(&error));
+        answers
+            .iter()
+            .filter_map(codec::failure)
+            .for_each(|error| self.judge(&error));
         Ok(answers)
     }
 
@@ -144,7 +160,10 @@ impl Session {
                     let server = self.connection.request(&info::command("server")).await;
                     self.expect_same_incarnation(&server.map_err(failed)?)?;
                     std::mem::forget(unfinished);
-                    self.connection.load_and_run(pinned.load(), call).await.map_err(failed)
+                    self.connection
+                        .load_and_run(pinned.load(), call)
+                        .await
+                        .map_err(failed)
                 })
                 .await
             }
@@ -155,7 +174,12 @@ impl Session {
     /// Ends the session unless this reply to `INFO server` proves that the server is still the
     /// same.
     pub(super) fn expect_same_incarnation(&self, reply: &Value) -> Result<(), Cause> {
-        if self.found.run_id.as_ref().is_some_and(|run_id| info::has_run_id(reply, run_id)) {
+        if self
+            .found
+            .run_id
+            .as_ref()
+            .is_some_and(|run_id| info::has_run_id(reply, run_id))
+        {
             return Ok(());
         }
         self.liveness.lose(SessionEnd::Switched);
@@ -172,7 +196,8 @@ impl Session {
             // A user-supplied connection may time out sooner, and then no call can wait for longer.
             Ok(Err(error)) if self.failed(&error) == Cause::TimedOut => {
                 self.liveness.wants_heartbeat.notify_one();
-                self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
+                self.liveness
+                    .unanswered(sent, self.node_timeout, self.node_timeout);
                 return None;
             }
             Ok(Err(_)) => return None,
@@ -267,7 +292,11 @@ fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
     let [on, payload] = push.data.as_slice() else {
         return None;
     };
-    if codec::text(on)? == channel { codec::text(payload) } else { None }
+    if codec::text(on)? == channel {
+        codec::text(payload)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -279,7 +308,10 @@ mod tests {
     }
 
     fn push(data: &[&str]) -> PushInfo {
-        PushInfo { kind: PushKind::Message, data: data.iter().map(|text| bulk(text)).collect() }
+        PushInfo {
+            kind: PushKind::Message,
+            data: data.iter().map(|text| bulk(text)).collect(),
+        }
     }
 
     #[test]
@@ -290,6 +322,15 @@ mod tests {
         assert_eq!(message("c", &push(&["c", "5 6 x", "more"])), None);
         let unreadable = Value::BulkString(vec![b'1', b' ', 0xff]);
         let data = vec![bulk("c"), unreadable];
-        assert_eq!(message("c", &PushInfo { kind: PushKind::Message, data }), None);
+        assert_eq!(
+            message(
+                "c",
+                &PushInfo {
+                    kind: PushKind::Message,
+                    data
+                }
+            ),
+            None
+        );
     }
 }

@@ -88,7 +88,13 @@ impl Node {
             attempt: started,
             sessions: 0,
         };
-        Self { name, state, leaves, is_member, _supervisor: Owned(spawn(supervisor.run())) }
+        Self {
+            name,
+            state,
+            leaves,
+            is_member,
+            _supervisor: Owned(spawn(supervisor.run())),
+        }
     }
 
     /// The node's address, without credentials.
@@ -122,8 +128,17 @@ impl Node {
     /// The run id of the server whose replies would count now, and the prefix of its keys.
     #[cfg(test)]
     pub(crate) fn trusted(&self) -> Option<(String, String)> {
-        let primary = self.state.borrow().live().ok().filter(|it| it.is_confirmed())?.clone();
-        Some((primary.session.found.run_id.clone()?, primary.session.connection.key("")))
+        let primary = self
+            .state
+            .borrow()
+            .live()
+            .ok()
+            .filter(|it| it.is_confirmed())?
+            .clone();
+        Some((
+            primary.session.found.run_id.clone()?,
+            primary.session.connection.key(""),
+        ))
     }
 
     /// Closes the connection, as a network could.
@@ -172,14 +187,23 @@ impl Node {
     /// must never count this node's votes again. Does nothing on a lone server.
     pub(crate) async fn leave(&self, max_counter: u64) {
         self.leaves.send_replace(Some(max_counter));
-        let _ = self.is_member.clone().wait_for(|is_member| !is_member).await;
+        let _ = self
+            .is_member
+            .clone()
+            .wait_for(|is_member| !is_member)
+            .await;
     }
 
     /// Waits until the replicas have what was written over the session `session_id`. Returns false
     /// if that session has ended.
     pub(crate) async fn replicate(&self, session_id: u64) -> bool {
-        let primary =
-            self.state.borrow().live().ok().filter(|it| it.session.id == session_id).cloned();
+        let primary = self
+            .state
+            .borrow()
+            .live()
+            .ok()
+            .filter(|it| it.session.id == session_id)
+            .cloned();
         OptionFuture::from(primary.as_deref().map(Primary::replicate)).await == Some(true)
     }
 
@@ -205,18 +229,28 @@ impl Node {
 
 impl NodeState {
     fn connecting(cause: Cause) -> Self {
-        Self { primary: Err(cause), attempt: None, term: TermState::default() }
+        Self {
+            primary: Err(cause),
+            attempt: None,
+            term: TermState::default(),
+        }
     }
 
     /// The session, unless it has just ended.
     fn live(&self) -> Result<&Arc<Primary>, Cause> {
         let primary = self.primary.as_ref().map_err(Clone::clone)?;
-        primary.session.liveness.cause().map_or(Ok(primary), |end| Err(end.into()))
+        primary
+            .session
+            .liveness
+            .cause()
+            .map_or(Ok(primary), |end| Err(end.into()))
     }
 
     fn status(&self) -> Status {
         Status {
-            session: self.live().map(|primary| primary.session.info(self.term.takeover)),
+            session: self
+                .live()
+                .map(|primary| primary.session.info(self.term.takeover)),
             attempt: self.attempt,
             resumes: self.term.admitted_by,
         }
@@ -255,7 +289,11 @@ impl Supervisor {
                         return;
                     }
                     let is_steady = clock.now().since(since) >= STEADY_AFTER;
-                    short_lived = if is_steady { 0 } else { short_lived.saturating_add(1) };
+                    short_lived = if is_steady {
+                        0
+                    } else {
+                        short_lived.saturating_add(1)
+                    };
                     log.lost(end, short_lived, clock.now());
                     drop(connected);
                     down_since = clock.now();
@@ -290,7 +328,10 @@ impl Supervisor {
                         (u32::MAX, LONGEST_BACKOFF)
                     } else {
                         let [least, most] = OUTAGE_BACKOFF;
-                        (failures, (clock.now().since(down_since) / 10).clamp(least, most))
+                        (
+                            failures,
+                            (clock.now().since(down_since) / 10).clamp(least, most),
+                        )
                     };
                     self.publish(Err(error), TermState::default());
                     backoff(failures, longest).await;
@@ -309,20 +350,45 @@ impl Supervisor {
 
     /// Finds the server, opens a session, and joins the server's term if it has one.
     async fn connect(&self, member: &mut Option<Member>) -> Result<Primary, Cause> {
-        let (Self { discovery, known, context, .. }, asked) = (self, self.context.clock.now());
+        let (
+            Self {
+                discovery,
+                known,
+                context,
+                ..
+            },
+            asked,
+        ) = (self, self.context.clock.now());
         let mut endpoint = discovery.find().await?;
         self.resolve(&mut endpoint).await?;
-        let opened =
-            Primary::open(&endpoint, asked, self.sessions + 1, discovery, known, context).await;
+        let opened = Primary::open(
+            &endpoint,
+            asked,
+            self.sessions + 1,
+            discovery,
+            known,
+            context,
+        )
+        .await;
         let primary = opened.map_err(|error| discovery.locate(&endpoint, error))?;
-        known.claim(context.index, &self.name, primary.session.found.run_id.as_deref()).map_err(
-            |other| {
+        known
+            .claim(
+                context.index,
+                &self.name,
+                primary.session.found.run_id.as_deref(),
+            )
+            .map_err(|other| {
                 error::unsupported(format!(
                     "the server is the same as node {other}, at a different address"
                 ))
-            },
-        )?;
-        Task { primary: &primary, discovery, context }.join(member).await?;
+            })?;
+        Task {
+            primary: &primary,
+            discovery,
+            context,
+        }
+        .join(member)
+        .await?;
         primary.session.liveness.heard(context.clock.now());
         Ok(primary)
     }
@@ -350,19 +416,28 @@ impl Supervisor {
         let (primary, &Context { index, clock, .. }) = (Arc::new(primary), &self.context);
         let (session, task) = (
             &primary.session,
-            Task { primary: &primary, discovery: &self.discovery, context: &self.context },
+            Task {
+                primary: &primary,
+                discovery: &self.discovery,
+                context: &self.context,
+            },
         );
         self.known.remember_server(index, session, Time::NEVER);
         self.is_member.send_replace(member.is_some());
         if member.is_some() {
-            self.state.send_modify(|state| state.primary = Err(primary.not_admitted()));
+            self.state
+                .send_modify(|state| state.primary = Err(primary.not_admitted()));
             self.report();
         }
         let report = |term: TermState| {
             log.term(&term, clock.now());
             let is_admitted = term.admitted_by.is_none();
             self.publish(
-                if is_admitted { Ok(primary.clone()) } else { Err(primary.not_admitted()) },
+                if is_admitted {
+                    Ok(primary.clone())
+                } else {
+                    Err(primary.not_admitted())
+                },
                 term,
             );
         };
@@ -396,7 +471,9 @@ impl Supervisor {
         let mut sent = liveness.last();
         loop {
             let is_silent = liveness.last() < sent;
-            clock.sleep_until(sent.plus(if is_silent { FAST_HEARTBEAT } else { HEARTBEAT })).await;
+            clock
+                .sleep_until(sent.plus(if is_silent { FAST_HEARTBEAT } else { HEARTBEAT }))
+                .await;
             if primary.refusal().is_none() {
                 tokio::select! {
                     biased;
@@ -412,7 +489,11 @@ impl Supervisor {
     }
 
     fn publish(&self, primary: Result<Arc<Primary>, Cause>, term: TermState) {
-        self.state.send_replace(NodeState { primary, attempt: Some(self.attempt), term });
+        self.state.send_replace(NodeState {
+            primary,
+            attempt: Some(self.attempt),
+            term,
+        });
         self.report();
     }
 

@@ -44,7 +44,9 @@ pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), Buil
             build(settings.ca.as_deref(), identity.as_ref()).map(drop)
         }
         TlsSettings { ca: Some(_), .. } => Err(BuildError::invalid(CA, unused)),
-        TlsSettings { client: Some(_), .. } => Err(BuildError::invalid(CLIENT, unused)),
+        TlsSettings {
+            client: Some(_), ..
+        } => Err(BuildError::invalid(CLIENT, unused)),
         _ => Ok(()),
     }
 }
@@ -57,13 +59,19 @@ pub(super) async fn connect<F: Future<Output = io::Result<Box<dyn Stream>>>>(
     context: &Context,
 ) -> Result<io::Result<Box<dyn Stream>>, Cause> {
     let connector = TlsConnector::from(current(context).map_err(|it| failed(&it.to_string()))?);
-    let name = address.host().and_then(|(host, _)| ServerName::try_from(host.to_owned()).ok());
+    let name = address
+        .host()
+        .and_then(|(host, _)| ServerName::try_from(host.to_owned()).ok());
     let name = name.ok_or_else(|| failed("no certificate can be for this host name"))?;
     let mut stream = match dial().await {
         Ok(socket) => {
             // A server without TLS waits for the rest of a command. This timeout comes before that
             // of the whole attempt, which could not name the step.
-            let limit = context.settings.timing.node_timeout.saturating_mul(HANDSHAKE_TIMEOUTS);
+            let limit = context
+                .settings
+                .timing
+                .node_timeout
+                .saturating_mul(HANDSHAKE_TIMEOUTS);
             let handshake = timeout(limit.max(CONNECT * 4 / 5), connector.connect(name, socket));
             handshake.await.map_err(|_| Down::NoTlsReply)?
         }
@@ -83,9 +91,9 @@ pub(super) async fn connect<F: Future<Output = io::Result<Box<dyn Stream>>>>(
     match refusal(&stream) {
         // An alert from the server may be transient, as while its certificates are replaced.
         None | Some(rustls::Error::AlertReceived(_)) => Ok(stream.map(|it| Box::new(it) as _)),
-        Some(rustls::Error::InvalidMessage(_)) => {
-            Err(failed("the reply is not TLS (if this port has no TLS, use redis://)"))
-        }
+        Some(rustls::Error::InvalidMessage(_)) => Err(failed(
+            "the reply is not TLS (if this port has no TLS, use redis://)",
+        )),
         Some(cause) => Err(failed(&cause.to_string())),
     }
 }
@@ -125,7 +133,9 @@ fn build(ca: Option<&[u8]>, identity: Option<&TlsIdentity>) -> Result<ClientConf
         .with_safe_default_protocol_versions()
         .map_err(|_| BuildError::invalid(CA, "cannot be used: no version of TLS is available"))?
         .with_root_certificates(roots);
-    let Some((chain, key)) = identity else { return Ok(config.with_no_client_auth()) };
+    let Some((chain, key)) = identity else {
+        return Ok(config.with_no_client_auth());
+    };
     let chain = certificates(CLIENT, chain)?;
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| BuildError::invalid(CLIENT, "contains no private key in PEM format"))?;
@@ -142,7 +152,9 @@ fn provider() -> Option<Arc<CryptoProvider>> {
         #[cfg(any(feature = "tls-ring", feature = "cli"))]
         rustls::crypto::ring::default_provider(),
     ];
-    CryptoProvider::get_default().cloned().or(chosen.into_iter().next().map(Arc::new))
+    CryptoProvider::get_default()
+        .cloned()
+        .or(chosen.into_iter().next().map(Arc::new))
 }
 
 /// Explains why rustls rejected a certificate and key.
@@ -166,6 +178,9 @@ fn certificates(
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        _ => Err(BuildError::invalid(setting, "contains no certificate in PEM format")),
+        _ => Err(BuildError::invalid(
+            setting,
+            "contains no certificate in PEM format",
+        )),
     }
 }

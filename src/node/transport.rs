@@ -63,7 +63,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Endpoint {
     pub(super) fn new(address: Address, tag: Option<Arc<str>>, known_as: KnownAs) -> Self {
-        Self::Own { address: Box::new(address), tag, known_as, resolved: Vec::new() }
+        Self::Own {
+            address: Box::new(address),
+            tag,
+            known_as,
+            resolved: Vec::new(),
+        }
     }
 
     /// A server that is no group's primary, or is only queried.
@@ -88,7 +93,9 @@ impl Endpoint {
     /// Whether the sentinels or shards mean the server that calls itself `process`; `None` if
     /// either side has not said. A host name can pass to another server while the old one runs on.
     pub(super) fn is_process(&self, process: Option<&str>) -> Option<bool> {
-        let Self::Own { known_as, .. } = self else { return None };
+        let Self::Own { known_as, .. } = self else {
+            return None;
+        };
         Some(known_as.process.as_deref()? == process?)
     }
 
@@ -100,7 +107,8 @@ impl Endpoint {
 
     /// Whether a connection can carry pushes, which needs RESP3.
     pub(super) fn can_push(&self) -> bool {
-        self.address().is_some_and(|it| it.info().redis_settings().protocol().supports_resp3())
+        self.address()
+            .is_some_and(|it| it.info().redis_settings().protocol().supports_resp3())
     }
 
     /// Opens a connection for a few commands, without pushes or a handshake.
@@ -127,7 +135,9 @@ impl Endpoint {
     /// Looks the host name up, if there is one. This is not part of connecting, whose timeout is
     /// made for round trips: a resolver may take seconds, and has timeouts of its own.
     pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), Cause> {
-        if let Self::Own { address, resolved, .. } = self
+        if let Self::Own {
+            address, resolved, ..
+        } = self
             && let Some(host) = address.host()
         {
             let found = match address.ip().or(host.0.parse().ok()) {
@@ -141,7 +151,12 @@ impl Endpoint {
 
     /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
     pub(super) fn connect_timeout(&self, context: &Context) -> Duration {
-        context.settings.timing.node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
+        context
+            .settings
+            .timing
+            .node_timeout
+            .saturating_mul(self.round_trips())
+            .max(CONNECT)
     }
 
     /// The number of sequential round trips needed to establish a connection.
@@ -149,7 +164,11 @@ impl Endpoint {
         // One each for the socket, `HELLO`, `INFO` and the subscription.
         let plain = 4;
         // TLS 1.2 adds two.
-        if self.address().is_some_and(Address::is_encrypted) { plain + 2 } else { plain }
+        if self.address().is_some_and(Address::is_encrypted) {
+            plain + 2
+        } else {
+            plain
+        }
     }
 
     /// Opens a connection. Returns `None` if pushes are wanted, but the server or a proxy refuses
@@ -160,14 +179,26 @@ impl Endpoint {
         on_push: Option<OnPush>,
     ) -> Result<Option<Connection>, Cause> {
         let (address, tag, resolved) = match self {
-            Self::Own { address, tag, resolved, .. } => (address, tag.clone(), resolved),
+            Self::Own {
+                address,
+                tag,
+                resolved,
+                ..
+            } => (address, tag.clone(), resolved),
             Self::Supplied(manager) => {
-                return Ok(Some(Connection::Supplied { manager: manager.clone(), run_id: None }));
+                return Ok(Some(Connection::Supplied {
+                    manager: manager.clone(),
+                    run_id: None,
+                }));
             }
         };
         let wants_pushes = on_push.is_some();
         match open(address, resolved, on_push, context).await? {
-            Ok((own, task)) => Ok(Some(Connection::Own { own, tag, task: Arc::new(task) })),
+            Ok((own, task)) => Ok(Some(Connection::Own {
+                own,
+                tag,
+                task: Arc::new(task),
+            })),
             Err(error) if wants_pushes && error::refuses_pushes(&error) => Ok(None),
             Err(error) => Err(error::no_connection(&error)),
         }
@@ -202,7 +233,9 @@ impl Connection {
     /// gone.
     #[cfg(feature = "cli")]
     pub(super) fn detach(self) -> Option<MultiplexedConnection> {
-        let Self::Own { own, task, .. } = self else { return None };
+        let Self::Own { own, task, .. } = self else {
+            return None;
+        };
         std::mem::forget(task);
         Some(own)
     }
@@ -280,15 +313,23 @@ impl Connection {
         }
         let values = match self.clone() {
             Self::Own { mut own, .. } => {
-                own.send_packed_commands(&pipeline, 0, pipeline.len()).await?
+                own.send_packed_commands(&pipeline, 0, pipeline.len())
+                    .await?
             }
-            Self::Supplied { mut manager, run_id } => {
+            Self::Supplied {
+                mut manager,
+                run_id,
+            } => {
                 if run_id.is_some() {
                     pipeline.add_command(info::command("server"));
                 }
-                let mut values = manager.send_packed_commands(&pipeline, 0, pipeline.len()).await?;
+                let mut values = manager
+                    .send_packed_commands(&pipeline, 0, pipeline.len())
+                    .await?;
                 if let Some(run_id) = run_id
-                    && !values.pop().is_some_and(|server| info::has_run_id(&server, &run_id))
+                    && !values
+                        .pop()
+                        .is_some_and(|server| info::has_run_id(&server, &run_id))
                 {
                     return Err((ErrorKind::Io, "the server may have restarted").into());
                 }
@@ -351,8 +392,11 @@ async fn open(
 /// The login for one attempt, with the password that is current now.
 fn login(address: &Address, context: &Context) -> RedisConnectionInfo {
     let mut login = address.info().redis_settings().clone();
-    if let Some(credentials) =
-        context.settings.credentials.as_ref().filter(|_| !address.is_sentinel())
+    if let Some(credentials) = context
+        .settings
+        .credentials
+        .as_ref()
+        .filter(|_| !address.is_sentinel())
     {
         let Credentials { username, password } = credentials.get(&context.node);
         login = login.set_password(password);
@@ -376,7 +420,10 @@ async fn dial(
         (ConnectionAddr::Unix(path), _) => {
             Ok(Box::new(tokio::net::UnixStream::connect(path).await?))
         }
-        (_, []) => Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address")),
+        (_, []) => Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "the host has no address",
+        )),
         _ => {
             #[cfg(feature = "test-util")]
             if let Some(transport) = &context.transport {

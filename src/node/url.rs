@@ -17,8 +17,12 @@ const USUAL_SENTINELS: usize = 3;
 /// The parameters that each kind of URL may have.
 const SERVER_PARAMETERS: &[&str] = &["protocol"];
 const SOCKET_PARAMETERS: &[&str] = &["protocol", "db", "user", "pass"];
-const SENTINEL_PARAMETERS: &[&str] =
-    &["protocol", "sentinel_username", "sentinel_password", "sentinel_count"];
+const SENTINEL_PARAMETERS: &[&str] = &[
+    "protocol",
+    "sentinel_username",
+    "sentinel_password",
+    "sentinel_count",
+];
 
 /// A node as the user specified it, which determines how its server is found.
 #[derive(Clone)]
@@ -42,7 +46,12 @@ impl Target {
     pub(crate) fn name(&self, index: usize) -> String {
         match self {
             Self::Address(address) => address.name().to_owned(),
-            Self::Sentinel { sentinels, least, service, login } => {
+            Self::Sentinel {
+                sentinels,
+                least,
+                service,
+                login,
+            } => {
                 let name = format!("{}/{service}/{}", list("sentinel", sentinels), login.db());
                 // Clients of one name share their look-ups, so they must need the same majority.
                 if *least == usual_count(sentinels) {
@@ -98,7 +107,11 @@ impl Target {
 fn list(kind: &str, addresses: &[Address]) -> String {
     let mut servers: Vec<_> = addresses.iter().map(Address::server).collect();
     servers.sort_unstable();
-    let scheme = if addresses.iter().any(Address::is_encrypted) { "rediss" } else { "redis" };
+    let scheme = if addresses.iter().any(Address::is_encrypted) {
+        "rediss"
+    } else {
+        "redis"
+    };
     format!("{scheme}+{kind}://{}", servers.join(","))
 }
 
@@ -144,12 +157,20 @@ fn check_parameters(keys: &[String], known: &[&str]) -> Result<(), &'static str>
 
 /// Splits a list of URLs at its commas, but not at those between the hosts of one URL.
 pub(crate) fn split(urls: &str) -> Vec<&str> {
-    let is_scheme = |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'+');
+    let is_scheme = |text: &str| {
+        text.bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte == b'+')
+    };
     let begins_url = |rest: &str| {
-        rest.trim_start().split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
+        rest.trim_start()
+            .split_once("://")
+            .is_some_and(|(scheme, _)| is_scheme(scheme))
     };
     let (mut found, mut start) = (Vec::new(), 0);
-    for (comma, _) in urls.match_indices(',').filter(|(comma, _)| begins_url(&urls[comma + 1..])) {
+    for (comma, _) in urls
+        .match_indices(',')
+        .filter(|(comma, _)| begins_url(&urls[comma + 1..]))
+    {
         found.push(urls[start..comma].trim());
         start = comma + 1;
     }
@@ -175,7 +196,11 @@ pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
     }
     let url_of = |host: &str, db: &str| format!("{scheme}://{login}{}/{db}?{query}", host.trim());
     let hosts: Vec<&str> = hosts.split(',').collect();
-    let parameters = if kind == "cluster" { SERVER_PARAMETERS } else { SENTINEL_PARAMETERS };
+    let parameters = if kind == "cluster" {
+        SERVER_PARAMETERS
+    } else {
+        SENTINEL_PARAMETERS
+    };
     let mut members = hosts
         .iter()
         .map(|host| Address::parse_with(&url_of(host, ""), parameters))
@@ -195,7 +220,9 @@ pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
     let login = Box::new(Address::parse_with(&url_of(hosts[0], db), parameters)?);
     let least = least_sentinels(&url_of(hosts[0], db), &members)?;
     for (sentinel, host) in members.iter_mut().zip(hosts) {
-        *sentinel = sentinel.of_sentinel(&url_of(host, "")).ok_or("it has an invalid host")?;
+        *sentinel = sentinel
+            .of_sentinel(&url_of(host, ""))
+            .ok_or("it has an invalid host")?;
     }
     if members.iter().any(Address::lacks_password) {
         return Err("it has a sentinel_username, but no sentinel_password");
@@ -207,7 +234,12 @@ pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
     {
         return Err("it lists a sentinel twice");
     }
-    Ok(Target::Sentinel { sentinels: members, least, service: service.to_owned(), login })
+    Ok(Target::Sentinel {
+        sentinels: members,
+        least,
+        service: service.to_owned(),
+        login,
+    })
 }
 
 /// The address of one server and how to log in there.
@@ -260,7 +292,10 @@ impl Address {
         }
         // The start of such a password would pass for the port, and so appear in the node's name.
         if url.has_host()
-            && [url.query(), url.fragment()].into_iter().flatten().any(|it| it.contains('@'))
+            && [url.query(), url.fragment()]
+                .into_iter()
+                .flatten()
+                .any(|it| it.contains('@'))
         {
             return Err("percent-encode the special characters in its password (`#` is %23)");
         }
@@ -275,7 +310,14 @@ impl Address {
         if is_socket && (!url.username().is_empty() || url.password().is_some()) {
             return Err("the login of a socket belongs in the parameters `user` and `pass`");
         }
-        check_parameters(&keys, if is_socket { SOCKET_PARAMETERS } else { parameters })?;
+        check_parameters(
+            &keys,
+            if is_socket {
+                SOCKET_PARAMETERS
+            } else {
+                parameters
+            },
+        )?;
 
         let chosen = url.query_pairs().any(|(key, _)| key == "protocol");
         // redis-rs's own message may quote the URL, so it is not passed on.
@@ -283,8 +325,11 @@ impl Address {
         let info =
             info.map_err(|_| "its host, database, protocol or credentials could not be parsed")?;
         let settings = info.redis_settings().clone();
-        let settings =
-            if chosen { settings } else { settings.set_protocol(ProtocolVersion::RESP3) };
+        let settings = if chosen {
+            settings
+        } else {
+            settings.set_protocol(ProtocolVersion::RESP3)
+        };
         Ok(Self::new(info.set_redis_settings(settings)))
     }
 
@@ -300,7 +345,13 @@ impl Address {
             }
             _ => format!("redis://{server}/{}", info.redis_settings().db()),
         };
-        Self { info, name, server, ip: None, is_sentinel: false }
+        Self {
+            info,
+            name,
+            server,
+            ip: None,
+            is_sentinel: false,
+        }
     }
 
     /// Another server of the same group, with the same login. An empty `host` stands for this
@@ -311,12 +362,19 @@ impl Address {
             addr => addr.clone(),
         };
         let (ConnectionAddr::Tcp(own_host, own_port)
-        | ConnectionAddr::TcpTls { host: own_host, port: own_port, .. }) = &mut addr
+        | ConnectionAddr::TcpTls {
+            host: own_host,
+            port: own_port,
+            ..
+        }) = &mut addr
         else {
             return None;
         };
         // The name appears in errors and logs, so arbitrary server output must not pass.
-        if !host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte)) {
+        if !host
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte))
+        {
             return None;
         }
         match (host, self.ip) {
@@ -334,8 +392,14 @@ impl Address {
             (ConnectionAddr::TcpTls { host, port, .. }, Some(name))
                 if host.parse::<IpAddr>().is_ok() =>
             {
-                let info = self.at(name, *port).map_or_else(|| self.info.clone(), |it| it.info);
-                Self { ip: host.parse().ok(), info, ..self }
+                let info = self
+                    .at(name, *port)
+                    .map_or_else(|| self.info.clone(), |it| it.info);
+                Self {
+                    ip: host.parse().ok(),
+                    info,
+                    ..self
+                }
             }
             _ => self,
         }
@@ -357,7 +421,11 @@ impl Address {
             };
         }
         let sentinel = self.at("", url.port().unwrap_or(SENTINEL_PORT))?;
-        Some(Self { info: sentinel.info.set_redis_settings(login), is_sentinel: true, ..sentinel })
+        Some(Self {
+            info: sentinel.info.set_redis_settings(login),
+            is_sentinel: true,
+            ..sentinel
+        })
     }
 
     pub(super) fn is_sentinel(&self) -> bool {
@@ -400,7 +468,9 @@ impl Address {
 
     /// The host's name, unless the URL has an IP address or a path.
     pub(super) fn host_name(&self) -> Option<&str> {
-        self.host().map(|(host, _)| host).filter(|host| host.parse::<IpAddr>().is_err())
+        self.host()
+            .map(|(host, _)| host)
+            .filter(|host| host.parse::<IpAddr>().is_err())
     }
 
     /// Whether the server is known only by a host name.
@@ -439,7 +509,11 @@ fn authority(addr: &ConnectionAddr) -> String {
         other => return other.to_string(),
     };
     let host = host.trim_end_matches('.').to_ascii_lowercase();
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 #[cfg(test)]
@@ -454,10 +528,19 @@ mod tests {
     fn a_name_shows_the_address_and_never_the_password() {
         let cases = [
             ("redis://localhost", "redis://localhost:6379/0"),
-            ("redis://:hunter2@db.example:7000/3", "redis://db.example:7000/3"),
-            ("valkey://ann:hunter2@DB.example", "redis://db.example:6379/0"),
+            (
+                "redis://:hunter2@db.example:7000/3",
+                "redis://db.example:7000/3",
+            ),
+            (
+                "valkey://ann:hunter2@DB.example",
+                "redis://db.example:6379/0",
+            ),
             ("redis://[::1]:7000", "redis://[::1]:7000/0"),
-            ("unix:///run/redis.sock?pass=hunter2&user=ann", "unix:/run/redis.sock"),
+            (
+                "unix:///run/redis.sock?pass=hunter2&user=ann",
+                "unix:/run/redis.sock",
+            ),
             ("redis+unix:///run/redis.sock?db=2", "unix:/run/redis.sock"),
         ];
         for (url, name) in cases {
@@ -489,7 +572,11 @@ mod tests {
     #[test]
     fn a_parse_error_names_the_bad_part() {
         let reason = |url| Address::parse(url).expect_err(url);
-        for url in ["redis://a:99999", "redis://a:port", "redis://a:1,redis://b:1"] {
+        for url in [
+            "redis://a:99999",
+            "redis://a:port",
+            "redis://a:1,redis://b:1",
+        ] {
             assert!(reason(url).contains("host or port"), "{url}");
         }
         for url in ["a:6379", "http://a"] {
@@ -552,7 +639,10 @@ mod tests {
             "redis://:hunter2@a,redis://:hunter2@b",
         ];
         for url in urls {
-            assert!(!Address::parse(url).expect_err(url).contains("hunter2"), "{url}");
+            assert!(
+                !Address::parse(url).expect_err(url).contains("hunter2"),
+                "{url}"
+            );
         }
     }
 
@@ -571,13 +661,25 @@ mod tests {
             ("redis+cluster://:hunter2@a,b?tls=true", "rediss"),
             ("redis+cluster://a,b?sentinel_count=3", "unknown parameter"),
             ("redis+sentinel://a/one?db=3", "in the path"),
-            ("redis+sentinel://a/one?sentinel_username=hunter2", "no sentinel_password"),
-            ("redis+sentinel://a/one?sentinel_count=hunter2", "sentinel_count"),
-            ("redis+sentinel://a,b/one?sentinel_count=1", "sentinel_count"),
+            (
+                "redis+sentinel://a/one?sentinel_username=hunter2",
+                "no sentinel_password",
+            ),
+            (
+                "redis+sentinel://a/one?sentinel_count=hunter2",
+                "sentinel_count",
+            ),
+            (
+                "redis+sentinel://a,b/one?sentinel_count=1",
+                "sentinel_count",
+            ),
         ];
         for (url, expected) in cases {
             let reason = parse(url).err().unwrap_or("accepted");
-            assert!(reason.contains(expected) && !reason.contains("hunter2"), "{url}: {reason}");
+            assert!(
+                reason.contains(expected) && !reason.contains("hunter2"),
+                "{url}: {reason}"
+            );
         }
     }
 
@@ -589,7 +691,9 @@ mod tests {
             ("redis+sentinel://a/one?sentinel_count=5", 5),
             ("redis+sentinel://a/one?sentinel_count=1", 1),
         ] {
-            let Ok(Target::Sentinel { least, .. }) = parse(url) else { panic!("{url}") };
+            let Ok(Target::Sentinel { least, .. }) = parse(url) else {
+                panic!("{url}")
+            };
             assert_eq!(least, expected, "{url}");
         }
     }
@@ -599,7 +703,11 @@ mod tests {
         let cases: [&[&str]; 5] = [
             &["redis://a"],
             &["redis://a:1", "rediss://b", "redis+unix:///c.sock"],
-            &["redis+sentinel://a,b:1,[::1]:2/one", "redis+cluster://c,d", "valkey://e"],
+            &[
+                "redis+sentinel://a,b:1,[::1]:2/one",
+                "redis+cluster://c,d",
+                "valkey://e",
+            ],
             &["redis://:pass,word@a", "redis://ann:,@b"],
             &["redis+sentinel://a, b/one?sentinel_password=x,y"],
         ];
@@ -617,11 +725,23 @@ mod tests {
                 "valkey+sentinel://ann:hunter2@C, b:6379,a.:1/one/3?sentinel_password=hunter2",
                 "redis+sentinel://a:1,b:6379,c:26379/one/3",
             ),
-            ("redis+sentinel://[::2]:1,[::1]/one/", "redis+sentinel://[::1]:26379,[::2]:1/one/0"),
-            ("redis+cluster://:hunter2@b,a:7000", "redis+cluster://a:7000,b:6379"),
-            ("redis+cluster://[::1],[::2]:1/0", "redis+cluster://[::1]:6379,[::2]:1"),
+            (
+                "redis+sentinel://[::2]:1,[::1]/one/",
+                "redis+sentinel://[::1]:26379,[::2]:1/one/0",
+            ),
+            (
+                "redis+cluster://:hunter2@b,a:7000",
+                "redis+cluster://a:7000,b:6379",
+            ),
+            (
+                "redis+cluster://[::1],[::2]:1/0",
+                "redis+cluster://[::1]:6379,[::2]:1",
+            ),
             #[cfg(feature = "tls")]
-            ("rediss+sentinel://a,b/one", "rediss+sentinel://a:26379,b:26379/one/0"),
+            (
+                "rediss+sentinel://a,b/one",
+                "rediss+sentinel://a:26379,b:26379/one/0",
+            ),
             #[cfg(feature = "tls")]
             ("rediss+cluster://a,b/", "rediss+cluster://a:6379,b:6379"),
         ];
@@ -638,21 +758,40 @@ mod tests {
         }
         let cases = [
             ("", (None, None, 0)),
-            ("?protocol=2&sentinel_password=a%26%40%2B", (None, Some("a&@+"), 0)),
-            ("?sentinel_username=bob&sentinel_password=a/b", (Some("bob"), Some("a/b"), 0)),
+            (
+                "?protocol=2&sentinel_password=a%26%40%2B",
+                (None, Some("a&@+"), 0),
+            ),
+            (
+                "?sentinel_username=bob&sentinel_password=a/b",
+                (Some("bob"), Some("a/b"), 0),
+            ),
         ];
         for (query, expected) in cases {
             let url = format!("redis+sentinel://ann:p%2F,%40@a,b/one/3{query}");
-            let Ok(Target::Sentinel { sentinels, login, .. }) = parse(&url) else {
+            let Ok(Target::Sentinel {
+                sentinels, login, ..
+            }) = parse(&url)
+            else {
                 panic!("{url}")
             };
-            assert_eq!(sentinels.iter().map(login_of).collect::<Vec<_>>(), [expected; 2]);
+            assert_eq!(
+                sentinels.iter().map(login_of).collect::<Vec<_>>(),
+                [expected; 2]
+            );
             let primary = login.at("::1", 7000).expect("an address");
             assert_eq!(primary.name(), "redis://[::1]:7000/3");
             assert_eq!(login_of(&primary), (Some("ann"), Some("p/,@"), 3));
         }
-        let Ok(Target::Cluster(seeds)) = parse("redis+cluster://ann:p,%40@a,b") else { panic!() };
-        assert!(seeds.iter().map(login_of).eq([(Some("ann"), Some("p,@"), 0); 2]));
+        let Ok(Target::Cluster(seeds)) = parse("redis+cluster://ann:p,%40@a,b") else {
+            panic!()
+        };
+        assert!(
+            seeds
+                .iter()
+                .map(login_of)
+                .eq([(Some("ann"), Some("p,@"), 0); 2])
+        );
     }
 
     #[test]
@@ -666,13 +805,25 @@ mod tests {
             ("redis+sentinel://::1/one", "host or port"),
             ("redis+sentinel://a,b,A:26379/one", "a sentinel twice"),
             ("redis+sentinel://a/one/hunter2", "database"),
-            ("redis+sentinel://a/one?password=hunter2", "unknown parameter"),
-            ("redis+sentinel://a/one&sentinel_password=hunter2", "must follow a `?`"),
+            (
+                "redis+sentinel://a/one?password=hunter2",
+                "unknown parameter",
+            ),
+            (
+                "redis+sentinel://a/one&sentinel_password=hunter2",
+                "must follow a `?`",
+            ),
             ("redis+sentinel://ann:1/hunter2@a/one", "percent-encode"),
             ("redis+sentinel://ann:1?hunter2@a/one", "percent-encode"),
             ("redis+sentinel://ann:1#hunter2@a/one", "percent-encode"),
-            ("redis+sentinel://a/one?sentinel_password=x#hunter2", "percent-encode"),
-            ("redis+sentinel://a/one?sentinel_password=x@hunter2", "percent-encode"),
+            (
+                "redis+sentinel://a/one?sentinel_password=x#hunter2",
+                "percent-encode",
+            ),
+            (
+                "redis+sentinel://a/one?sentinel_password=x@hunter2",
+                "percent-encode",
+            ),
             ("http+sentinel://:hunter2@a/one", "does not start"),
             ("redis+sentinels://:hunter2@a/one", "does not start"),
             ("redis+cluster://:hunter2@a,b/1", "only database 0"),
@@ -682,7 +833,10 @@ mod tests {
         ];
         for (url, expected) in cases {
             let reason = parse(url).err().unwrap_or("accepted");
-            assert!(reason.contains(expected) && !reason.contains("hunter2"), "{url}: {reason}");
+            assert!(
+                reason.contains(expected) && !reason.contains("hunter2"),
+                "{url}: {reason}"
+            );
         }
     }
 }

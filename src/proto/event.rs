@@ -40,7 +40,11 @@ pub(crate) enum EventKind {
     /// A release found that a quorum no longer had the lease.
     LostUnnoticed { token: u64 },
     /// A renewal reached a quorum with `margin` left on the lease.
-    Renewed { token: u64, margin: Duration, ttl: Duration },
+    Renewed {
+        token: u64,
+        margin: Duration,
+        ttl: Duration,
+    },
     /// The lock's key has a value that this crate did not write.
     Foreign,
     /// The request gave its votes back so that the earliest waiter can collect them.
@@ -51,5 +55,8 @@ pub(crate) enum EventKind {
     /// remaining grace.
     InGrace { nodes: Vec<(usize, Duration)> },
     /// The request stands aside, because no quorum has replied in time for a whole waiter ttl.
-    CutOff { timeout: Duration, waiter_ttl: Duration },
+    CutOff {
+        timeout: Duration,
+        waiter_ttl: Duration,
+    },
 }

@@ -38,7 +38,9 @@ impl Kind {
         let Some((rest, last)) = id.rsplit_once(':') else {
             return (Self::Exclusive, id);
         };
-        let share = last.split_once('/').and_then(|(w, l)| w.parse().ok().zip(l.parse().ok()));
+        let share = last
+            .split_once('/')
+            .and_then(|(w, l)| w.parse().ok().zip(l.parse().ok()));
         match share {
             Some((weight, limit)) => (Self::Permit { weight, limit }, rest),
             None if last == "shared" => (Self::Shared, rest),
@@ -59,7 +61,10 @@ impl ClientId {
     pub(crate) fn new(random: Uuid, name: &str) -> Self {
         // The last six bytes of a uuid are all random.
         let digits = format!("{:012x}", random.as_u128() & 0xffff_ffff_ffff);
-        Self { name: name.into(), digits: digits.into() }
+        Self {
+            name: name.into(),
+            digits: digits.into(),
+        }
     }
 
     /// The channel on which this client is notified of handoffs. It is the same on every node.
@@ -91,7 +96,10 @@ impl HolderId {
         label: Option<&str>,
         kind: Kind,
         period: Duration,
-        Made { unix_millis, min_hold }: Made,
+        Made {
+            unix_millis,
+            min_hold,
+        }: Made,
     ) -> Self {
         let ClientId { name, digits } = client;
         let suffix = match kind {
@@ -99,14 +107,19 @@ impl HolderId {
             Kind::Shared => ":shared".to_owned(),
             Kind::Permit { weight, limit } => format!(":{weight}/{limit}"),
         };
-        let hold =
-            if min_hold.is_zero() { String::new() } else { format!("+{}", as_millis(min_hold)) };
+        let hold = if min_hold.is_zero() {
+            String::new()
+        } else {
+            format!("+{}", as_millis(min_hold))
+        };
         let (tab, label) = label.map_or(("", ""), |label| ("\t", label));
         // `format!` would take three times as long.
         let (mut uuid_text, mut numbers) = (Uuid::encode_buffer(), [itoa::Buffer::new(); 2]);
         let [period_text, time_text] = &mut numbers;
-        let (period_text, time_text) =
-            (period_text.format(as_millis(period)), time_text.format(unix_millis));
+        let (period_text, time_text) = (
+            period_text.format(as_millis(period)),
+            time_text.format(unix_millis),
+        );
         let uuid_text: &str = uuid.hyphenated().encode_lower(&mut uuid_text);
         let text = [
             uuid_text,
@@ -124,7 +137,12 @@ impl HolderId {
             &suffix,
         ]
         .concat();
-        Self { uuid, kind, period, text: text.into() }
+        Self {
+            uuid,
+            kind,
+            period,
+            text: text.into(),
+        }
     }
 
     pub(crate) fn uuid(&self) -> Uuid {
@@ -212,13 +230,33 @@ mod tests {
     fn an_id_parses_back_into_its_parts() {
         let uuid = Uuid::from_u128(7);
         let client = ClientId::new(uuid, "web-1:3/4");
-        for kind in [Kind::Exclusive, Kind::Shared, Kind::Permit { weight: 2, limit: 10 }] {
-            let made = Made { unix_millis: 1_700_000, min_hold: Duration::from_secs(60) };
-            let id =
-                HolderId::new(uuid, &client, Some("a:shared"), kind, Duration::from_secs(1), made);
+        for kind in [
+            Kind::Exclusive,
+            Kind::Shared,
+            Kind::Permit {
+                weight: 2,
+                limit: 10,
+            },
+        ] {
+            let made = Made {
+                unix_millis: 1_700_000,
+                min_hold: Duration::from_secs(60),
+            };
+            let id = HolderId::new(
+                uuid,
+                &client,
+                Some("a:shared"),
+                kind,
+                Duration::from_secs(1),
+                made,
+            );
             assert_eq!(Kind::split(id.text()).0, kind);
             assert_eq!(uuid_of(id.text()), Some(uuid));
-            let origin = Origin { client_name: "web-1:3/4", label: Some("a:shared"), made };
+            let origin = Origin {
+                client_name: "web-1:3/4",
+                label: Some("a:shared"),
+                made,
+            };
             assert_eq!(Origin::of(id.text()), Some(origin));
         }
     }

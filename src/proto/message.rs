@@ -95,7 +95,11 @@ impl Listed {
     pub(crate) fn new(id: u128, kind: Kind) -> Self {
         match kind {
             Kind::Permit { weight, limit } => Self { id, weight, limit },
-            Kind::Exclusive | Kind::Shared => Self { id, weight: 1, limit: 1 },
+            Kind::Exclusive | Kind::Shared => Self {
+                id,
+                weight: 1,
+                limit: 1,
+            },
         }
     }
 }

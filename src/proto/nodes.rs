@@ -80,7 +80,10 @@ impl NodeClock {
     pub(crate) fn learn(&mut self, millis: u64, sent: Time, received: Time, drift: f64) {
         let micros = millis.saturating_mul(1000);
         if self.at(received, drift) <= micros || self.at(sent, drift) > micros + 1000 {
-            *self = Self { micros, at: received };
+            *self = Self {
+                micros,
+                at: received,
+            };
         }
     }
 }
@@ -167,9 +170,16 @@ impl Nodes {
         }
         // An older server may know of leases that the others have forgotten. A younger one makes
         // later clients wait for the grace, and their votes would block this client until then.
-        self.deployed = self.deployed.filter(|_| self.common_start(timing).is_some());
+        self.deployed = self
+            .deployed
+            .filter(|_| self.common_start(timing).is_some());
         for index in self.indices() {
-            let Ok(SessionInfo { incarnation, takeover, .. }) = self.status[index].session else {
+            let Ok(SessionInfo {
+                incarnation,
+                takeover,
+                ..
+            }) = self.status[index].session
+            else {
                 continue;
             };
             let is_exempt =
@@ -213,7 +223,9 @@ impl Nodes {
             return PerNode::new();
         };
         let most = quorum.saturating_add(timing.longest_clock_lead());
-        self.indices().filter(|index| reading(*index) > Some(most)).collect()
+        self.indices()
+            .filter(|index| reading(*index) > Some(most))
+            .collect()
     }
 
     pub(crate) fn quorum(&self) -> Quorum {
@@ -227,7 +239,9 @@ impl Nodes {
     /// The error for a connected node whose clock is too far ahead to request a ticket or a first
     /// vote from it.
     pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&Cause> {
-        self.clocks_ahead.contains(&index).then_some(&Cause::ClockAhead)
+        self.clocks_ahead
+            .contains(&index)
+            .then_some(&Cause::ClockAhead)
     }
 
     pub(crate) fn status(&self, index: NodeIndex) -> &Status {
@@ -251,25 +265,38 @@ impl Nodes {
 
     /// From when a connected node can prolong a valid vote.
     pub(crate) fn renews_from(&self, index: NodeIndex) -> Time {
-        let takeover = self.session(index).ok().and_then(|session| session.takeover);
-        takeover.map_or(Time::ORIGIN, |takeover| takeover.renews_from.min(takeover.opens))
+        let takeover = self
+            .session(index)
+            .ok()
+            .and_then(|session| session.takeover);
+        takeover.map_or(Time::ORIGIN, |takeover| {
+            takeover.renews_from.min(takeover.opens)
+        })
     }
 
     /// From when a connected node may give out new tickets. After a failover, the old ones must be
     /// back first.
     pub(crate) fn tickets_from(&self, index: NodeIndex) -> Time {
-        if self.has_failed_over(index) { self.renews_from(index) } else { Time::ORIGIN }
+        if self.has_failed_over(index) {
+            self.renews_from(index)
+        } else {
+            Time::ORIGIN
+        }
     }
 
     pub(crate) fn has_failed_over(&self, index: NodeIndex) -> bool {
-        self.session(index).is_ok_and(|session| session.takeover.is_some_and(|it| it.is_failover))
+        self.session(index)
+            .is_ok_and(|session| session.takeover.is_some_and(|it| it.is_failover))
     }
 
     /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many
     /// are down.
     pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
         let end = |index| {
-            self.session(index).map(|_| self.grace_ends[index]).ok().or(self.status[index].resumes)
+            self.session(index)
+                .map(|_| self.grace_ends[index])
+                .ok()
+                .or(self.status[index].resumes)
         };
         self.quorum().earliest(self.indices().filter_map(end))
     }
@@ -277,7 +304,9 @@ impl Nodes {
     /// Until when graces have kept, or will keep, a quorum from voting. Losing a connection does
     /// not shorten the part of that pause that has already passed.
     pub(crate) fn paused_until(&self) -> Time {
-        self.quorum_grace_end().unwrap_or_default().max(self.was_paused_until)
+        self.quorum_grace_end()
+            .unwrap_or_default()
+            .max(self.was_paused_until)
     }
 
     /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes
@@ -289,8 +318,11 @@ impl Nodes {
 
     /// Whether a new client has yet to learn if a quorum can vote.
     pub(crate) fn is_starting(&self, now: Time, timing: &Timing) -> bool {
-        let failed =
-            self.status.iter().filter(|it| it.attempt.is_some() && it.session.is_err()).count();
+        let failed = self
+            .status
+            .iter()
+            .filter(|it| it.attempt.is_some() && it.session.is_err())
+            .count();
         let is_open = self.quorum_grace_end().is_none() && self.quorum().possible_without(failed);
         let is_joining = self.status.iter().any(|it| it.resumes.is_some());
         let is_paused = self.quorum_grace_end() > Some(now);
@@ -300,10 +332,12 @@ impl Nodes {
     /// The error for a connected node that is in its grace.
     pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<Cause> {
         let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
-        self.session(index).is_ok().then(|| match self.has_failed_over(index) {
-            true => Cause::Failover { left },
-            false => Cause::RestartGrace { left },
-        })
+        self.session(index)
+            .is_ok()
+            .then(|| match self.has_failed_over(index) {
+                true => Cause::Failover { left },
+                false => Cause::RestartGrace { left },
+            })
     }
 
     /// Whether a quorum of the nodes pushes to this client.
@@ -318,29 +352,43 @@ impl Nodes {
             return 0;
         }
         let ahead = now.plus(HINT_LEAD);
-        let clocks =
-            self.sessions().map(|session| session.clock.at(ahead, timing.clock_drift_factor));
+        let clocks = self
+            .sessions()
+            .map(|session| session.clock.at(ahead, timing.clock_drift_factor));
         clocks.max().unwrap_or(0)
     }
 
     /// The connections that waiters use.
     fn sessions(&self) -> impl Iterator<Item = &SessionInfo> {
-        self.indices().filter(|it| self.clock_error(*it).is_none()).flat_map(|it| self.session(it))
+        self.indices()
+            .filter(|it| self.clock_error(*it).is_none())
+            .flat_map(|it| self.session(it))
     }
 
     fn first_incarnations(&self) -> impl Iterator<Item = Incarnation> {
-        self.first.iter().flatten().map(|(incarnation, _)| *incarnation)
+        self.first
+            .iter()
+            .flatten()
+            .map(|(incarnation, _)| *incarnation)
     }
 
     /// The range of times in which the first incarnations started, if they started together and may
     /// pass for a new deployment.
     fn common_start(&self, timing: &Timing) -> Option<(Time, Time)> {
-        if self.first_incarnations().any(|incarnation| incarnation.may_have_restarted(timing)) {
+        if self
+            .first_incarnations()
+            .any(|incarnation| incarnation.may_have_restarted(timing))
+        {
             return None;
         }
-        let earliest =
-            self.first_incarnations().map(|incarnation| incarnation.earliest_start).min()?;
-        let latest = self.first_incarnations().map(|incarnation| incarnation.latest_start).max()?;
+        let earliest = self
+            .first_incarnations()
+            .map(|incarnation| incarnation.earliest_start)
+            .min()?;
+        let latest = self
+            .first_incarnations()
+            .map(|incarnation| incarnation.latest_start)
+            .max()?;
         (latest.since(earliest) <= TOGETHER).then_some((earliest, latest))
     }
 
@@ -352,7 +400,8 @@ impl Nodes {
         let Some(reached) = self.quorum().earliest(attempts) else {
             return false;
         };
-        self.indices().all(|i| self.first[i].is_some() || self.status[i].attempt >= Some(reached))
+        self.indices()
+            .all(|i| self.first[i].is_some() || self.status[i].attempt >= Some(reached))
     }
 
     /// Whether `incarnation` belongs to a new deployment. It never does if the client has seen an
@@ -364,7 +413,12 @@ impl Nodes {
         let is_first =
             first.id == incarnation.id && incarnation.earliest_start <= first.latest_start;
         // If another server has served in between, the first one's start counts from its return.
-        is_first && first.latest_start.max(incarnation.latest_start).since(start) <= TOGETHER
+        is_first
+            && first
+                .latest_start
+                .max(incarnation.latest_start)
+                .since(start)
+                <= TOGETHER
     }
 }
 
@@ -384,23 +438,41 @@ mod tests {
             latest_start: at(start),
             has_uptime: true,
         };
-        let clock = NodeClock { micros: 0, at: Time::ORIGIN };
+        let clock = NodeClock {
+            micros: 0,
+            at: Time::ORIGIN,
+        };
         Status {
-            session: Ok(SessionInfo { id, incarnation, clock, pushes: true, takeover: None }),
+            session: Ok(SessionInfo {
+                id,
+                incarnation,
+                clock,
+                pushes: true,
+                takeover: None,
+            }),
             attempt: Some(at(100)),
             resumes: None,
         }
     }
 
     fn down(attempt: Option<u64>) -> Status {
-        Status { session: Err(Cause::TimedOut), attempt: attempt.map(at), resumes: None }
+        Status {
+            session: Err(Cause::TimedOut),
+            attempt: attempt.map(at),
+            resumes: None,
+        }
     }
 
     /// Which of the nodes are exempt from the grace after a client has seen these states.
     fn exempt(states: &[[Status; 3]]) -> Vec<NodeIndex> {
-        let timing = Timing { wait_after_cold_start: Some(false), ..Timing::default() };
+        let timing = Timing {
+            wait_after_cold_start: Some(false),
+            ..Timing::default()
+        };
         let mut nodes = Nodes::new(vec![down(None); 3], &timing);
-        states.iter().for_each(|state| nodes.update(state.to_vec(), at(100), &timing));
+        states
+            .iter()
+            .for_each(|state| nodes.update(state.to_vec(), at(100), &timing));
         let is_exempt =
             |i: &usize| nodes.session(*i).is_ok() && nodes.grace_end(*i) == Time::ORIGIN;
         nodes.indices().filter(is_exempt).collect()
@@ -417,7 +489,10 @@ mod tests {
         assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(None)]]), [0; 0]);
         assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(Some(99))]]), [0; 0]);
         assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(Some(100))]]), [0, 1]);
-        assert_eq!(exempt(&[[up(1, 99), down(Some(100)), down(Some(100))]]), [0; 0]);
+        assert_eq!(
+            exempt(&[[up(1, 99), down(Some(100)), down(Some(100))]]),
+            [0; 0]
+        );
     }
 
     #[test]
@@ -438,14 +513,25 @@ mod tests {
     fn s5_a_first_server_that_returns_to_its_address_gets_the_grace() {
         let first = || [up(1, 99), up(1, 99), up(1, 99)];
         let mut back = first();
-        back[1].session.as_mut().expect("up").incarnation.latest_start = at(200);
+        back[1]
+            .session
+            .as_mut()
+            .expect("up")
+            .incarnation
+            .latest_start = at(200);
         assert_eq!(exempt(&[first(), back]), [0, 2]);
     }
 
     #[test]
     fn s4_a_clock_is_estimated_from_below() {
-        let mut clock = NodeClock { micros: 1_000_000, at: at(10) };
-        assert_eq!((clock.at(at(11), 0.01), clock.at(at(9), 0.0)), (1_990_000, 0));
+        let mut clock = NodeClock {
+            micros: 1_000_000,
+            at: at(10),
+        };
+        assert_eq!(
+            (clock.at(at(11), 0.01), clock.at(at(9), 0.0)),
+            (1_990_000, 0)
+        );
         // A slow reply gives a worse bound, and a quick one a better.
         clock.learn(2000, at(11), at(12), 0.01);
         assert_eq!(clock.at, at(10));

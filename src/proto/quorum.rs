@@ -45,7 +45,8 @@ impl Quorum {
 
     /// The smallest value that at least a quorum of `values` does not exceed.
     pub(crate) fn earliest<T: Ord + Copy>(self, values: impl Iterator<Item = T>) -> Option<T> {
-        self.reached(values.map(Reverse)).map(|Reverse(value)| value)
+        self.reached(values.map(Reverse))
+            .map(|Reverse(value)| value)
     }
 }
 

@@ -10,7 +10,11 @@ use crate::error::ErrorKind;
 /// The longest name of a resource, in bytes, prefix included: 16 KiB.
 pub(crate) const MAX_NAME: usize = 16 * 1024;
 
-const SUFFIXES: [&str; 3] = [":redlock-fifo:queue", ":redlock-fifo:waiters", ":redlock-fifo:seq"];
+const SUFFIXES: [&str; 3] = [
+    ":redlock-fifo:queue",
+    ":redlock-fifo:waiters",
+    ":redlock-fifo:seq",
+];
 
 /// Follows the name in the first key of a semaphore, so that a lock of the same name is unrelated.
 pub(crate) const SEMAPHORE: &str = ":redlock-fifo:permits";
@@ -86,7 +90,11 @@ impl Resource {
             keys.push_str(suffix);
             *end = keys.len();
         }
-        Ok(Self { keys: keys.into(), ends, name })
+        Ok(Self {
+            keys: keys.into(),
+            ends,
+            name,
+        })
     }
 
     /// The name as the user gave it.
@@ -136,9 +144,12 @@ pub(crate) fn tag(key: &str) -> Option<&str> {
 pub(crate) fn owner_of(key: &str) -> (&str, usize) {
     let stem = |(index, suffix)| Some((key.strip_suffix(suffix)?, index));
     match (1..).zip(SUFFIXES).find_map(stem) {
-        Some((stem, index)) => {
-            (tag(stem).filter(|tag| tag.len() + 2 == stem.len()).unwrap_or(stem), index)
-        }
+        Some((stem, index)) => (
+            tag(stem)
+                .filter(|tag| tag.len() + 2 == stem.len())
+                .unwrap_or(stem),
+            index,
+        ),
         None => (key, 0),
     }
 }
@@ -158,11 +169,19 @@ mod tests {
     fn derived_keys_share_the_hash_slot_of_the_name() {
         let plain = Resource::lock("", "invoice:42").expect("valid");
         assert_eq!(plain.keys()[0], "invoice:42");
-        assert!(plain.keys()[1..].iter().all(|key| tag(key) == Some("invoice:42")));
+        assert!(
+            plain.keys()[1..]
+                .iter()
+                .all(|key| tag(key) == Some("invoice:42"))
+        );
 
         let tagged = Resource::lock("app:", "{tenant}:a").expect("valid");
         assert_eq!(tagged.keys()[0], "app:{tenant}:a");
-        assert!(tagged.keys()[1..].iter().all(|key| tag(key) == Some("tenant")));
+        assert!(
+            tagged.keys()[1..]
+                .iter()
+                .all(|key| tag(key) == Some("tenant"))
+        );
         assert_eq!(tagged.keys()[3], "app:{tenant}:a:redlock-fifo:seq");
     }
 

@@ -31,7 +31,13 @@ pub(crate) struct Scan {
 
 impl Scan {
     pub(crate) fn new(now: Time) -> Self {
-        Self { first: now, began: now, rounds: 1, lists: Vec::new(), suspects: None }
+        Self {
+            first: now,
+            began: now,
+            rounds: 1,
+            lists: Vec::new(),
+            suspects: None,
+        }
     }
 
     pub(crate) fn next_round(&mut self, now: Time) {
@@ -91,7 +97,10 @@ pub(crate) fn on_at_least<'a>(
     let mut all: Vec<Listed> = lists.flatten().copied().collect();
     // The lists are sorted, and the stable sort merges such runs in linear time.
     all.sort();
-    all.chunk_by(PartialEq::eq).filter(|same| same.len() >= least).map(|same| same[0]).collect()
+    all.chunk_by(PartialEq::eq)
+        .filter(|same| same.len() >= least)
+        .map(|same| same[0])
+        .collect()
 }
 
 /// The weight of `own` and `others` together. `own` counts once, even if it is among them.

@@ -45,7 +45,10 @@ impl Default for Time {
 }
 
 fn nanos(duration: Duration) -> u64 {
-    duration.as_secs().saturating_mul(1_000_000_000).saturating_add(duration.subsec_nanos().into())
+    duration
+        .as_secs()
+        .saturating_mul(1_000_000_000)
+        .saturating_add(duration.subsec_nanos().into())
 }
 
 #[cfg(test)]
@@ -64,7 +67,11 @@ mod tests {
     #[test]
     fn aligned_times_of_one_window_are_equal() {
         let grid = Duration::from_millis(100);
-        let at = |ms| Time::default().plus(Duration::from_millis(ms)).aligned(grid);
+        let at = |ms| {
+            Time::default()
+                .plus(Duration::from_millis(ms))
+                .aligned(grid)
+        };
         assert_eq!(at(201), at(299));
         assert_ne!(at(299), at(300));
     }

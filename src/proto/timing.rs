@@ -112,7 +112,11 @@ impl Timing {
     /// The lease period: `ttl`, capped at the restart grace so that the grace outlasts every valid
     /// vote (R6).
     pub(crate) fn period(&self, ttl: Duration) -> Duration {
-        if self.restart_grace.is_zero() { ttl } else { ttl.min(self.restart_grace) }
+        if self.restart_grace.is_zero() {
+            ttl
+        } else {
+            ttl.min(self.restart_grace)
+        }
     }
 
     /// How long a place in the queue lasts without a keep-alive.
@@ -129,7 +133,9 @@ impl Timing {
     /// validity leaves less than `least_validity`, so the request would keep its votes without ever
     /// taking the lock (L1).
     pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
-        self.node_timeout.min(self.period(ttl) / 3).min(self.refresh(ttl) + GRANULARITY)
+        self.node_timeout
+            .min(self.period(ttl) / 3)
+            .min(self.refresh(ttl) + GRANULARITY)
     }
 
     /// How long a vote of `ttl` is valid after its command was sent.
@@ -140,7 +146,10 @@ impl Timing {
 
     /// The shortest ttl whose vote is valid for `validity`, if no lease period limits it.
     pub(crate) fn ttl_for(&self, validity: Duration) -> Duration {
-        scaled(validity.saturating_add(GRANULARITY), 1.0 / (1.0 - self.clock_drift_factor))
+        scaled(
+            validity.saturating_add(GRANULARITY),
+            1.0 / (1.0 - self.clock_drift_factor),
+        )
     }
 
     /// The minimum validity that a guard starts with.
@@ -160,7 +169,9 @@ impl Timing {
 
     /// How often a waiter polls when it cannot rely on a push.
     pub(crate) fn poll(&self, ttl: Duration) -> Duration {
-        self.fifo_retry_delay.max(PAUSE).min(self.keep_alive(self.waiter_ttl(ttl)))
+        self.fifo_retry_delay
+            .max(PAUSE)
+            .min(self.keep_alive(self.waiter_ttl(ttl)))
     }
 
     /// How often a waiter polls nodes that never push. It polls more often as its turn nears, and
@@ -171,14 +182,18 @@ impl Timing {
         position: u64,
         stood: Duration,
     ) -> Duration {
-        let turns = u32::try_from(position).unwrap_or(u32::MAX).saturating_add(1);
+        let turns = u32::try_from(position)
+            .unwrap_or(u32::MAX)
+            .saturating_add(1);
         let near = (LEAST_INTERVAL * turns).max(stood / 4).min(self.poll(ttl));
         near.max(self.keep_alive(far_waiter_ttl(position)))
     }
 
     /// How long a request waits to retry a failed node, if its place lasts for `waiter_ttl`.
     pub(crate) fn retry(&self, waiter_ttl: Duration) -> Duration {
-        self.retry_delay.max(LEAST_RETRY).min(self.keep_alive(waiter_ttl) / 2)
+        self.retry_delay
+            .max(LEAST_RETRY)
+            .min(self.keep_alive(waiter_ttl) / 2)
     }
 
     /// The time limit of a try when the nodes disagree (R11).
@@ -246,7 +261,10 @@ pub(crate) fn whole_millis_up(duration: Duration) -> Duration {
 
 /// The whole milliseconds of `duration`.
 pub(crate) fn as_millis(duration: Duration) -> u64 {
-    duration.as_secs().saturating_mul(1000).saturating_add(duration.subsec_millis().into())
+    duration
+        .as_secs()
+        .saturating_mul(1000)
+        .saturating_add(duration.subsec_millis().into())
 }
 
 /// `interval` after `from`, or up to an eighth sooner, so that commands due at about the same time

@@ -23,9 +23,18 @@ pub(crate) enum Standing {
     Unknown,
     /// The request has had the vote from `since` on. The node keeps it for `ttl` after the last
     /// command.
-    Voted { counter: u64, since: Time, ttl: Duration },
+    Voted {
+        counter: u64,
+        since: Time,
+        ttl: Duration,
+    },
     /// See [`Reply::Waiting`].
-    Waiting { ticket: u64, ahead: Option<u64>, blocked_until: Time, in_front: Option<[List; 2]> },
+    Waiting {
+        ticket: u64,
+        ahead: Option<u64>,
+        blocked_until: Time,
+        in_front: Option<[List; 2]>,
+    },
     /// The request has the vote, but must give it back (R2).
     Outranked,
     /// The node does not have the holder's vote.
@@ -144,8 +153,11 @@ impl Vote {
     /// Whether the server of the session `session_id` has everything that the request had on this
     /// node: its place, and its vote for as long as that is valid, up to `limit` (R14).
     pub(crate) fn is_restored(&self, session_id: u64, limit: Time, now: Time) -> bool {
-        let relied_on = self.validity(now).map_or(Time::ORIGIN, |it| it.until.min(limit));
-        self.backing.is_none_or(|(on, until)| on == session_id && until >= relied_on)
+        let relied_on = self
+            .validity(now)
+            .map_or(Time::ORIGIN, |it| it.until.min(limit));
+        self.backing
+            .is_none_or(|(on, until)| on == session_id && until >= relied_on)
     }
 
     /// The session on which the node last reported a vote or a place.
@@ -220,7 +232,10 @@ impl Vote {
 
     /// What the last command has removed, if it was a release and the node has confirmed it.
     pub(crate) fn removed(&self) -> Option<Removed> {
-        let removed = Removed { at: self.replied_at, expires: self.expires_unless_released };
+        let removed = Removed {
+            at: self.replied_at,
+            expires: self.expires_unless_released,
+        };
         self.is_released().then_some(removed)
     }
 
@@ -253,7 +268,9 @@ impl Vote {
                 // expire while the release is in flight.
                 let may_be_gone = |it: Validity| sent.at < sent.grace_end || it.until < sent.ends;
                 let is_excused = self.validity(sent.at).is_some_and(may_be_gone);
-                self.standing = Standing::Releasing { must_find: !is_excused };
+                self.standing = Standing::Releasing {
+                    must_find: !is_excused,
+                };
                 self.validity = None;
             }
             // `give_back` has already ended the validity.
@@ -281,19 +298,31 @@ impl Vote {
             Reply::Voted { counter, .. } => return self.on_voted(counter, last.ttl, now, timing),
             // The node sent the push after this reply, but the push overtook it.
             Reply::Waiting { .. } if was_pushed => return,
-            Reply::Waiting { ticket, ahead, blocked_for, ref in_front } => {
+            Reply::Waiting {
+                ticket,
+                ahead,
+                blocked_for,
+                ref in_front,
+            } => {
                 if ahead.is_none() {
                     self.expires = Time::ORIGIN;
                 }
                 let (blocked_until, in_front) = (now.plus(blocked_for), in_front.clone());
-                Standing::Waiting { ticket, ahead, blocked_until, in_front }
+                Standing::Waiting {
+                    ticket,
+                    ahead,
+                    blocked_until,
+                    in_front,
+                }
             }
             Reply::Gone | Reply::Revoked | Reply::Foreign(_) => Standing::Gone,
             Reply::Released { found } => {
                 self.expires_unless_released = self.expires_unless_released.max(self.expires);
                 self.expires = Time::ORIGIN;
                 let must_find = self.standing == Standing::Releasing { must_find: true };
-                Standing::Released { was_missing: must_find && !found }
+                Standing::Released {
+                    was_missing: must_find && !found,
+                }
             }
         };
         // No other client counts this node before its grace ends, so a vote that the node has
@@ -346,14 +375,19 @@ impl Vote {
         if push.expiry == 0 {
             self.is_prompted = true;
             // A node prompts only the first waiter, and requests that have its vote.
-            if let Standing::Waiting { ahead: Some(ahead), .. } = &mut self.standing {
+            if let Standing::Waiting {
+                ahead: Some(ahead), ..
+            } = &mut self.standing
+            {
                 *ahead = 0;
             }
         }
         // Any other push concerns an earlier command, and the reply to the last command supersedes
         // it.
         let is_reply = |last: &Sent| (last.expiry, last.session_id) == (push.expiry, session_id);
-        let Some(last) = self.last.filter(is_reply) else { return };
+        let Some(last) = self.last.filter(is_reply) else {
+            return;
+        };
         if self.call == Call::Open {
             self.call = Call::Pushed;
         }
@@ -369,17 +403,38 @@ impl Vote {
             Standing::Voted { since, .. } => since,
             _ => now,
         };
-        (self.standing, self.known_as_of) = (Standing::Voted { counter, since, ttl }, last.at);
+        (self.standing, self.known_as_of) = (
+            Standing::Voted {
+                counter,
+                since,
+                ttl,
+            },
+            last.at,
+        );
         let (until, old) = (last.at.plus(timing.validity(ttl)), self.validity(now));
         self.backing = self.backing.max(Some((last.session_id, until)));
         // A vote is valid if it continues a valid one, or if it was requested after the grace (R6).
-        self.has_counted = if old.is_some() { last.renews } else { last.at >= last.grace_end };
+        self.has_counted = if old.is_some() {
+            last.renews
+        } else {
+            last.at >= last.grace_end
+        };
         self.validity = match old {
             _ if !self.has_counted => old,
-            Some(Validity { until: old, first, seen }) => {
-                Some(Validity { until: until.max(old), first, seen: seen.max(counter) })
-            }
-            None => Some(Validity { until, first: counter, seen: counter }),
+            Some(Validity {
+                until: old,
+                first,
+                seen,
+            }) => Some(Validity {
+                until: until.max(old),
+                first,
+                seen: seen.max(counter),
+            }),
+            None => Some(Validity {
+                until,
+                first: counter,
+                seen: counter,
+            }),
         };
     }
 }

@@ -60,7 +60,9 @@ impl Meter<'_> {
             Self::Mode(mode) => metrics::Label::new("mode", mode),
             Self::Node(node) => metrics::Label::new("node", node.to_owned()),
         };
-        std::iter::once(first).chain(second.as_ref().map(Into::into)).collect()
+        std::iter::once(first)
+            .chain(second.as_ref().map(Into::into))
+            .collect()
     }
 }
 
@@ -72,19 +74,51 @@ pub(crate) fn describe() {
         use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
         describe_histogram!(WAIT, Unit::Seconds, "How long requests waited.");
         describe_histogram!(HOLD, Unit::Seconds, "How long leases were held.");
-        describe_histogram!(AHEAD, Unit::Count, "Waiters ahead when a request joined the queue.");
-        describe_histogram!(MARGIN, Unit::Count, "Fraction of a lease remaining at renewal.");
+        describe_histogram!(
+            AHEAD,
+            Unit::Count,
+            "Waiters ahead when a request joined the queue."
+        );
+        describe_histogram!(
+            MARGIN,
+            Unit::Count,
+            "Fraction of a lease remaining at renewal."
+        );
         describe_gauge!(WAITERS, Unit::Count, "Requests waiting in the queue.");
         describe_gauge!(HOLDERS, Unit::Count, "Leases currently held.");
-        describe_gauge!(BARE, Unit::Count, "Leases held on only a bare quorum of the nodes.");
+        describe_gauge!(
+            BARE,
+            Unit::Count,
+            "Leases held on only a bare quorum of the nodes."
+        );
         describe_gauge!(NODES_UP, Unit::Count, "Open connections to the node.");
-        describe_counter!(HANDOFFS, Unit::Count, "Leases acquired after waiting in the queue.");
+        describe_counter!(
+            HANDOFFS,
+            Unit::Count,
+            "Leases acquired after waiting in the queue."
+        );
         describe_counter!(RENEWALS, Unit::Count, "Successful renewals.");
         describe_counter!(LOST, Unit::Count, "Leases lost.");
-        describe_counter!(SPLIT_VOTES, Unit::Count, "Times a waiter gave its votes back.");
-        describe_counter!(UNPOLLED, Unit::Count, "Turns missed because a future was not polled.");
-        describe_counter!(FAILOVERS, Unit::Count, "Failovers of the node, counted by each client.");
-        describe_counter!(RECOVERIES, Unit::Count, "Pauses after a failover that have ended.");
+        describe_counter!(
+            SPLIT_VOTES,
+            Unit::Count,
+            "Times a waiter gave its votes back."
+        );
+        describe_counter!(
+            UNPOLLED,
+            Unit::Count,
+            "Turns missed because a future was not polled."
+        );
+        describe_counter!(
+            FAILOVERS,
+            Unit::Count,
+            "Failovers of the node, counted by each client."
+        );
+        describe_counter!(
+            RECOVERIES,
+            Unit::Count,
+            "Pauses after a failover that have ended."
+        );
         describe_counter!(REFUSALS, Unit::Count, "Requests that failed.");
         describe_counter!(NODE_ERRORS, Unit::Count, "Failed calls to the node.");
     }
@@ -95,7 +129,13 @@ pub(crate) fn describe() {
         for cause in ["expired", "quorum_lost", "revoked", "max_hold", "shut_down"] {
             mode.count(LOST, 0, Some(("cause", cause)));
         }
-        for reason in ["timed_out", "queue_full", "no_quorum", "shut_down", "stopped"] {
+        for reason in [
+            "timed_out",
+            "queue_full",
+            "no_quorum",
+            "shut_down",
+            "stopped",
+        ] {
             mode.count(REFUSALS, 0, Some(("reason", reason)));
         }
         for name in [WAITERS, HOLDERS, BARE] {

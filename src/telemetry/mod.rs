@@ -69,7 +69,10 @@ pub(crate) fn mode(kind: Kind) -> usize {
 
 pub(crate) fn change(gauges: Gauges) {
     for (mode, changes) in MODES.into_iter().zip(gauges) {
-        let changed = [meter::WAITERS, meter::BARE].into_iter().zip(changes).filter(|it| it.1 != 0);
+        let changed = [meter::WAITERS, meter::BARE]
+            .into_iter()
+            .zip(changes)
+            .filter(|it| it.1 != 0);
         changed.for_each(|(gauge, by)| Meter::Mode(mode).change(gauge, by));
     }
 }
@@ -122,7 +125,12 @@ impl CallSpan {
         let (lock, names, mode) = (names.first(), names.len(), MODES[mode(kind)]);
         let span =
             debug_span!(target: TARGET, "lock", call, lock, names, mode, fencing_token = Empty);
-        Self { span, mode, limits, clock }
+        Self {
+            span,
+            mode,
+            limits,
+            clock,
+        }
     }
 
     /// Runs the call. `token` extracts the fencing token from the result.
@@ -201,7 +209,10 @@ pub(crate) fn emit<'a>(
         }
         EventKind::Acquired { token, wait } => {
             let flags = [&limits.grace, &limits.has_failed];
-            if flags.map(|flag| flag.swap(false, Ordering::Relaxed)).contains(&true) {
+            if flags
+                .map(|flag| flag.swap(false, Ordering::Relaxed))
+                .contains(&true)
+            {
                 info!(target: TARGET, "locks are available again");
             }
             mode.observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "acquired")));
@@ -210,7 +221,13 @@ pub(crate) fn emit<'a>(
                 mode.count(meter::HANDOFFS, 1, None);
             }
             let wait_ms = millis(wait);
-            log!(debug, subject, fencing_token = token, wait_ms, "lock acquired");
+            log!(
+                debug,
+                subject,
+                fencing_token = token,
+                wait_ms,
+                "lock acquired"
+            );
         }
         EventKind::Left { position, wait } => {
             mode.observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "left")));
@@ -220,30 +237,71 @@ pub(crate) fn emit<'a>(
         EventKind::Released { token, held } => {
             given_up(mode, held, "released");
             let held_ms = millis(held);
-            log!(debug, subject, fencing_token = token, held_ms, "lock released");
+            log!(
+                debug,
+                subject,
+                fencing_token = token,
+                held_ms,
+                "lock released"
+            );
         }
-        EventKind::Lost { token, held, why, overdue, faults } => {
+        EventKind::Lost {
+            token,
+            held,
+            why,
+            overdue,
+            faults,
+        } => {
             given_up(mode, held, "lost");
             loss(mode, why);
-            lost(subject, token, held, why, overdue, &described(&faults, name));
+            lost(
+                subject,
+                token,
+                held,
+                why,
+                overdue,
+                &described(&faults, name),
+            );
         }
         EventKind::LostUnnoticed { token } => {
             loss(mode, LeaseLost::QuorumLost);
             let help = DELETED;
             let fencing_token = token;
-            log!(warn, subject, fencing_token, help, "lease was lost before its release");
+            log!(
+                warn,
+                subject,
+                fencing_token,
+                help,
+                "lease was lost before its release"
+            );
         }
         EventKind::Renewed { token, margin, ttl } => {
             mode.count(meter::RENEWALS, 1, None);
-            mode.observe(meter::MARGIN, margin.as_secs_f64() / ttl.as_secs_f64(), None);
+            mode.observe(
+                meter::MARGIN,
+                margin.as_secs_f64() / ttl.as_secs_f64(),
+                None,
+            );
             let margin_ms = millis(margin);
-            log!(debug, subject, fencing_token = token, margin_ms, "lease renewed");
+            log!(
+                debug,
+                subject,
+                fencing_token = token,
+                margin_ms,
+                "lease renewed"
+            );
         }
         EventKind::Foreign => {
             if let Some(suppressed) = limits.foreign.pass(now) {
                 let help = "a lock's name is its Redis key: set key_prefix to keep locks apart from your data, unless \
                             this is the lock of another Redlock client";
-                log!(warn, subject, suppressed, help, "another program has set the lock's key");
+                log!(
+                    warn,
+                    subject,
+                    suppressed,
+                    help,
+                    "another program has set the lock's key"
+                );
             }
         }
         EventKind::Split => {
@@ -267,20 +325,33 @@ pub(crate) fn emit<'a>(
                 warn!(target: TARGET, node, left_ms, help, "server started recently, locks are paused");
             }
         }
-        EventKind::CutOff { timeout, waiter_ttl } => {
+        EventKind::CutOff {
+            timeout,
+            waiter_ttl,
+        } => {
             let Some(suppressed) = limits.cut_off.pass(now) else {
                 return;
             };
             let help = "the waiter lets others go first until Redis replies in time: check the servers, or use a \
                         ttl and a node_timeout of several round trips";
             let (timeout_ms, waiter_ttl_ms) = (millis(timeout), millis(waiter_ttl));
-            log!(warn, subject, timeout_ms, waiter_ttl_ms, suppressed, help, "waiter stands aside");
+            log!(
+                warn,
+                subject,
+                timeout_ms,
+                waiter_ttl_ms,
+                suppressed,
+                help,
+                "waiter stands aside"
+            );
         }
     }
 }
 
 fn described<'a>(faults: &[(usize, Cause)], name: impl Fn(usize) -> &'a str) -> String {
-    let described = faults.iter().map(|(node, error)| format!("{}: {error}", name(*node)));
+    let described = faults
+        .iter()
+        .map(|(node, error)| format!("{}: {error}", name(*node)));
     described.collect::<Vec<_>>().join("; ")
 }
 
@@ -325,7 +396,14 @@ fn unpolled(subject: &Subject, granted: Duration, warned: Option<u64>) {
     };
     let help = "either the runtime is blocked, or a lock future or ticket is not being polled: await it in its own \
                 task, or drop it";
-    log!(warn, subject, granted_ms, suppressed, help, "granted, but nobody took it");
+    log!(
+        warn,
+        subject,
+        granted_ms,
+        suppressed,
+        help,
+        "granted, but nobody took it"
+    );
 }
 
 fn given_up(mode: Meter<'_>, held: Duration, end: &'static str) {
@@ -454,7 +532,11 @@ pub(crate) fn restarted(node: &str) {
 
 /// The pause after a failover has ended, `paused` after this client reached the new primary.
 pub(crate) fn recovered(node: &str, paused: Duration, recovery: &Recovery) {
-    let pause = if *recovery == Recovery::Early { "short" } else { "full" };
+    let pause = if *recovery == Recovery::Early {
+        "short"
+    } else {
+        "full"
+    };
     Meter::Node(node).count(meter::RECOVERIES, 1, Some(("pause", pause)));
     info!(target: TARGET, node, paused_ms = millis(paused), %recovery, "locks resume");
 }

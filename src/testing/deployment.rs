@@ -68,8 +68,14 @@ impl Deployment {
                 format!("redis+sentinel://{sentinels}/{SERVICE}")
             }
         };
-        fleet.servers[first..].iter_mut().for_each(|server| server.started -= AGE);
-        let deployment = Self { url, shards, members };
+        fleet.servers[first..]
+            .iter_mut()
+            .for_each(|server| server.started -= AGE);
+        let deployment = Self {
+            url,
+            shards,
+            members,
+        };
         deployment.announce(state);
         deployment
     }
@@ -81,7 +87,9 @@ impl Deployment {
         let primary = self.shards[0].primary;
         let server = &state.fleet.servers[primary];
         if self.url.contains(ENDPOINT) && self.shards[0].epoch == 0 {
-            let join = Invocation::term(prefix, "join").with("term", "first").with("member", "");
+            let join = Invocation::term(prefix, "join")
+                .with("term", "first")
+                .with("member", "");
             let join = join
                 .with("run", format!("{:040x}", server.run_id))
                 .with("replid", format!("{:040x}", server.replication.id));
@@ -110,7 +118,9 @@ impl Deployment {
         for (shard, members) in self.shards.iter().zip(&self.members) {
             for &replica in members.iter().filter(|member| **member != shard.primary) {
                 if [replica, shard.primary].contains(&server)
-                    && [replica, shard.primary].iter().all(|it| state.fleet.is_running(*it))
+                    && [replica, shard.primary]
+                        .iter()
+                        .all(|it| state.fleet.is_running(*it))
                 {
                     state.fleet.follow(replica, shard.primary);
                 }
@@ -120,13 +130,21 @@ impl Deployment {
 
     /// Announces the primaries to all servers and to the DNS of all hosts.
     pub(crate) fn announce(&self, state: &mut NetworkState) {
-        state.fleet.servers.iter_mut().for_each(|server| server.view.clone_from(&self.shards));
+        state
+            .fleet
+            .servers
+            .iter_mut()
+            .for_each(|server| server.view.clone_from(&self.shards));
         for host in &mut state.hosts {
-            host.names.insert(ENDPOINT.to_owned(), [self.shards[0].primary].into());
+            host.names
+                .insert(ENDPOINT.to_owned(), [self.shards[0].primary].into());
         }
     }
 }
 
 fn list(servers: impl Iterator<Item = ServerId>) -> String {
-    servers.map(|server| format!("{}:{PORT}", host_name(server))).collect::<Vec<_>>().join(",")
+    servers
+        .map(|server| format!("{}:{PORT}", host_name(server)))
+        .collect::<Vec<_>>()
+        .join(",")
 }

@@ -60,17 +60,24 @@ pub(crate) fn run(
             Err("ERR This Redis command is not allowed from script")
         }
         ["TIME"] => Ok(time(micros)),
-        ["PUBSUB", "NUMSUB", channel] => {
-            Ok(Value::Array(vec![bulk(channel), count(subscribers(channel))]))
-        }
+        ["PUBSUB", "NUMSUB", channel] => Ok(Value::Array(vec![
+            bulk(channel),
+            count(subscribers(channel)),
+        ])),
         ["PUBLISH", channel, payload] => {
-            messages.push(Message { channel: channel.to_owned(), payload: payload.to_owned() });
+            messages.push(Message {
+                channel: channel.to_owned(),
+                payload: payload.to_owned(),
+            });
             Ok(count(subscribers(channel)))
         }
         _ => access(words),
     };
-    let reply =
-        INTERPRETER.with(|lua| lua.as_ref().map_err(Clone::clone)?.run(script, call, &mut command));
+    let reply = INTERPRETER.with(|lua| {
+        lua.as_ref()
+            .map_err(Clone::clone)?
+            .run(script, call, &mut command)
+    });
     let message = |error| match error {
         mlua::Error::RuntimeError(message) => message,
         error => format!("ERR {error}"),
@@ -95,8 +102,15 @@ impl Interpreter {
         let lua = Lua::new();
         let sandbox = lua.load(SANDBOX).eval()?;
         let compile = |script: Script| lua.load(script.code()).set_name("script").into_function();
-        let scripts = Script::ALL.into_iter().map(compile).collect::<mlua::Result<_>>()?;
-        Ok(Self { lua, sandbox, scripts })
+        let scripts = Script::ALL
+            .into_iter()
+            .map(compile)
+            .collect::<mlua::Result<_>>()?;
+        Ok(Self {
+            lua,
+            sandbox,
+            scripts,
+        })
     }
 
     fn run(
@@ -105,8 +119,9 @@ impl Interpreter {
         call: &[&str],
         command: &mut dyn FnMut(&[&str]) -> Outcome,
     ) -> mlua::Result<Value> {
-        let split =
-            call.split_first().and_then(|(keys, rest)| rest.split_at_checked(keys.parse().ok()?));
+        let split = call
+            .split_first()
+            .and_then(|(keys, rest)| rest.split_at_checked(keys.parse().ok()?));
         let (keys, args) = split.ok_or_else(|| mlua::Error::runtime("ERR bad number of keys"))?;
         let list = |words: &[&str]| self.lua.create_sequence_from(words.iter().copied());
         let (script, keys, args) = (&self.scripts[script as usize], list(keys)?, list(args)?);
@@ -115,12 +130,14 @@ impl Interpreter {
                 let words = words.iter().map(word).collect::<Result<Vec<_>, _>>()?;
                 match command(&words.iter().map(String::as_str).collect::<Vec<_>>()) {
                     Ok(reply) => to_lua(lua, reply),
-                    Err(message) => {
-                        lua.create_table_from([("err", message)]).map(mlua::Value::Table)
-                    }
+                    Err(message) => lua
+                        .create_table_from([("err", message)])
+                        .map(mlua::Value::Table),
                 }
             })?;
-            self.sandbox.call((script, command, keys, args)).map(from_lua)
+            self.sandbox
+                .call((script, command, keys, args))
+                .map(from_lua)
         })
     }
 }
@@ -132,7 +149,9 @@ fn word(value: &mlua::Value) -> mlua::Result<String> {
         mlua::Value::String(text) => Ok(text.to_string_lossy()),
         mlua::Value::Integer(number) => Ok(number.to_string()),
         mlua::Value::Number(number) => Ok(number.to_string()),
-        _ => Err(mlua::Error::runtime("command arguments must be strings or numbers")),
+        _ => Err(mlua::Error::runtime(
+            "command arguments must be strings or numbers",
+        )),
     }
 }
 
@@ -158,9 +177,12 @@ fn from_lua(value: mlua::Value) -> Value {
         mlua::Value::Integer(number) => Value::Int(number as _),
         mlua::Value::Number(number) => Value::Int(number as i64),
         mlua::Value::String(text) => Value::BulkString(text.as_bytes().to_vec()),
-        mlua::Value::Table(list) => {
-            Value::Array(list.sequence_values().map_while(Result::ok).map(from_lua).collect())
-        }
+        mlua::Value::Table(list) => Value::Array(
+            list.sequence_values()
+                .map_while(Result::ok)
+                .map(from_lua)
+                .collect(),
+        ),
         _ => Value::Nil,
     }
 }

@@ -81,7 +81,10 @@ impl MemoryDeployment {
         for _ in 0..nodes {
             network.state().fleet.add(ServerMode::Standalone);
         }
-        Self { network, setup: Arc::default() }
+        Self {
+            network,
+            setup: Arc::default(),
+        }
     }
 
     /// Primaries with one replica each, which clients treat as a single node.
@@ -129,7 +132,10 @@ impl MemoryDeployment {
             for (shard, members) in deployment.members.clone().into_iter().enumerate() {
                 let primary = deployment.shards[shard].primary;
                 let is_fit = |it: &ServerId| *it != primary && state.fleet.is_running(*it);
-                let replica = members.into_iter().find(is_fit).expect("no replica is running");
+                let replica = members
+                    .into_iter()
+                    .find(is_fit)
+                    .expect("no replica is running");
                 state.stop(primary);
                 state.fleet.start(primary);
                 deployment.promote(state, shard, replica);
@@ -145,12 +151,16 @@ impl MemoryDeployment {
     ///
     /// If called outside a Tokio runtime.
     pub fn outage(&self, duration: Duration) {
-        self.servers().for_each(|node| node.turn(Condition::Running, Condition::Unreachable));
-        self.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
+        self.servers()
+            .for_each(|node| node.turn(Condition::Running, Condition::Unreachable));
+        self.network
+            .change(|state| state.connections.values_mut().for_each(Socket::reset));
         let memory = self.clone();
         spawn(async move {
             tokio::time::sleep(duration).await;
-            memory.servers().for_each(|node| node.turn(Condition::Unreachable, Condition::Running));
+            memory
+                .servers()
+                .for_each(|node| node.turn(Condition::Unreachable, Condition::Running));
         });
     }
 
@@ -161,20 +171,29 @@ impl MemoryDeployment {
     /// If there is no such server.
     pub fn server(&self, index: usize) -> MemoryServer {
         assert!(index < self.servers().len(), "there is no server {index}");
-        MemoryServer { memory: self.clone(), index }
+        MemoryServer {
+            memory: self.clone(),
+            index,
+        }
     }
 
     /// Handles on all servers.
     pub fn servers(&self) -> impl ExactSizeIterator<Item = MemoryServer> + '_ {
         let count = self.network.state().fleet.servers.len();
-        (0..count).map(|index| MemoryServer { memory: self.clone(), index })
+        (0..count).map(|index| MemoryServer {
+            memory: self.clone(),
+            index,
+        })
     }
 
     /// Handles on the servers that are primaries now: one for each shard, or all independent nodes.
     pub fn primaries(&self) -> Vec<MemoryServer> {
         let shards = self.setup().deployment.as_ref().map(|it| it.shards.clone());
         match shards {
-            Some(shards) => shards.iter().map(|shard| self.server(shard.primary)).collect(),
+            Some(shards) => shards
+                .iter()
+                .map(|shard| self.server(shard.primary))
+                .collect(),
             None => self.servers().collect(),
         }
     }
@@ -183,7 +202,10 @@ impl MemoryDeployment {
     pub(crate) fn urls(&self) -> Vec<String> {
         match &self.setup().deployment {
             Some(deployment) => vec![deployment.url.clone()],
-            None => self.servers().map(|it| format!("redis://{}", host_name(it.index))).collect(),
+            None => self
+                .servers()
+                .map(|it| format!("redis://{}", host_name(it.index)))
+                .collect(),
         }
     }
 
@@ -191,7 +213,10 @@ impl MemoryDeployment {
     pub(crate) fn transport(&self, prefix: &str) -> Arc<dyn Transport> {
         let mut setup = self.setup();
         if setup.prefixes.insert(prefix.to_owned()) {
-            setup.deployment.iter().for_each(|it| it.age(&mut self.network.state(), prefix));
+            setup
+                .deployment
+                .iter()
+                .for_each(|it| it.age(&mut self.network.state(), prefix));
         }
         self.network.transport(0)
     }
@@ -240,7 +265,10 @@ impl MemoryServer {
         let setup = self.memory.setup();
         self.memory.network.change(|state| {
             state.fleet.start(self.index);
-            setup.deployment.iter().for_each(|it| it.resync(state, self.index));
+            setup
+                .deployment
+                .iter()
+                .for_each(|it| it.resync(state, self.index));
         });
     }
 
@@ -263,12 +291,25 @@ impl MemoryServer {
     /// While the clock is paused, it can even get the same fencing token.
     pub fn forget(&self, name: &str) {
         let prefixes = self.memory.setup().prefixes.clone();
-        let kinds =
-            |prefix: &String| [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
+        let kinds = |prefix: &String| {
+            [
+                Resource::lock(prefix, name),
+                Resource::semaphore(prefix, name),
+            ]
+        };
         let resources: Vec<Resource> = prefixes.iter().flat_map(kinds).flatten().collect();
-        let is_its = |key: &&str| resources.iter().any(|it| it.keys().contains(&untagged(key)));
+        let is_its = |key: &&str| {
+            resources
+                .iter()
+                .any(|it| it.keys().contains(&untagged(key)))
+        };
         let keys: Vec<String> = self.with_server(|server, now| {
-            server.store.keys(now).filter(is_its).map(str::to_owned).collect()
+            server
+                .store
+                .keys(now)
+                .filter(is_its)
+                .map(str::to_owned)
+                .collect()
         });
         for key in keys {
             let _ = self.command(&["DEL", &key]);
@@ -332,12 +373,18 @@ impl MemoryServer {
 
     fn turn(&self, from: Condition, to: Condition) {
         self.with_server(|server, _| {
-            server.condition = if server.condition == from { to } else { server.condition }
+            server.condition = if server.condition == from {
+                to
+            } else {
+                server.condition
+            }
         });
     }
 
     fn change_link(&self, change: impl FnOnce(&mut Link)) {
-        self.memory.network.change(|state| change(state.link(0, self.index)));
+        self.memory
+            .network
+            .change(|state| change(state.link(0, self.index)));
     }
 
     /// Runs `act` on the server, with the server's clock in milliseconds.
@@ -352,13 +399,17 @@ impl MemoryServer {
 
 impl fmt::Debug for MemoryServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MemoryServer").field(&host_name(self.index)).finish()
+        f.debug_tuple("MemoryServer")
+            .field(&host_name(self.index))
+            .finish()
     }
 }
 
 /// A key without the hash tag that clients put in front of it in a Redis Cluster.
 fn untagged(key: &str) -> &str {
-    let tagged = key.split_once('}').filter(|(tag, _)| tag.contains("redlock-fifo:"));
+    let tagged = key
+        .split_once('}')
+        .filter(|(tag, _)| tag.contains("redlock-fifo:"));
     tagged.map_or(key, |(_, key)| key)
 }
 

@@ -119,14 +119,29 @@ impl Network {
     /// A network with one host and no servers. It follows tokio's clock.
     pub(crate) fn new() -> Self {
         let (clock, hosts) = (Clock::tokio(), vec![Host::default()]);
-        let fleet = Fleet { clock, servers: Vec::new() };
-        let state = NetworkState { fleet, hosts, connections: BTreeMap::new(), last_connection: 0 };
-        Self { clock, state: Arc::new(Mutex::new(state)), tap: Arc::default() }
+        let fleet = Fleet {
+            clock,
+            servers: Vec::new(),
+        };
+        let state = NetworkState {
+            fleet,
+            hosts,
+            connections: BTreeMap::new(),
+            last_connection: 0,
+        };
+        Self {
+            clock,
+            state: Arc::new(Mutex::new(state)),
+            tap: Arc::default(),
+        }
     }
 
     /// The network as the clients on `host` see it.
     pub(crate) fn transport(&self, host: HostId) -> Arc<dyn Transport> {
-        Arc::new(Interface { network: self.clone(), host })
+        Arc::new(Interface {
+            network: self.clone(),
+            host,
+        })
     }
 
     /// Locks the state for reading. A change that may unblock messages must use
@@ -139,7 +154,10 @@ impl Network {
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut NetworkState) -> T) -> T {
         let mut state = self.state();
         let changed = change(&mut state);
-        state.connections.values().for_each(|connection| connection.changed.notify_one());
+        state
+            .connections
+            .values()
+            .for_each(|connection| connection.changed.notify_one());
         changed
     }
 
@@ -148,11 +166,14 @@ impl Network {
         let mut tap = self.tap.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             // The tap runs while the state is unlocked, so that it can look at the servers.
-            let Some((exchange, mut reply)) = self.state().run_next(server) else { return };
+            let Some((exchange, mut reply)) = self.state().run_next(server) else {
+                return;
+            };
             if let Some(tap) = &mut *tap {
                 tap(&exchange, &mut reply);
             }
-            self.state().send_reply(exchange.connection, &reply, Duration::ZERO);
+            self.state()
+                .send_reply(exchange.connection, &reply, Duration::ZERO);
         }
     }
 }
@@ -173,7 +194,10 @@ impl NetworkState {
         self.fleet.replicate();
         self.fleet.detach(server);
         self.fleet.servers[server].condition = Condition::Stopped;
-        self.connections.values_mut().filter(|it| it.server == server).for_each(Socket::reset);
+        self.connections
+            .values_mut()
+            .filter(|it| it.server == server)
+            .for_each(Socket::reset);
     }
 
     /// When the next command of a connection can run, and when its next reply can be read.
@@ -183,15 +207,24 @@ impl NetworkState {
         let accepts =
             server.condition == Condition::Running && link.is_none_or(|it| !it.blocks_commands);
         let command = connection.commands.front().filter(|_| accepts);
-        let reply = connection.replies.front().filter(|_| link.is_none_or(|it| !it.blocks_replies));
-        [command.map(|(at, _)| server.busy_until.max(*at)), reply.map(|(at, _)| *at)]
+        let reply = connection
+            .replies
+            .front()
+            .filter(|_| link.is_none_or(|it| !it.blocks_replies));
+        [
+            command.map(|(at, _)| server.busy_until.max(*at)),
+            reply.map(|(at, _)| *at),
+        ]
     }
 
     /// Runs the command that has waited longest at a server, and publishes its messages.
     fn run_next(&mut self, server: ServerId) -> Option<(Exchange, Response)> {
         let now = self.fleet.now();
         let is_due = |it: &Socket| self.next(it)[0].is_some_and(|due| due <= now);
-        let due = self.connections.iter().filter(|(_, it)| it.server == server && is_due(it));
+        let due = self
+            .connections
+            .iter()
+            .filter(|(_, it)| it.server == server && is_due(it));
         let id = *due.min_by_key(|(_, it)| it.commands[0].0)?.0;
         let connection = self.connections.get_mut(&id)?;
         let (host, (_, Some((sent, owned)))) = (connection.host, connection.commands.pop_front()?)
@@ -203,22 +236,45 @@ impl NetworkState {
         let (reply, messages) = if let ["SUBSCRIBE", channel] = words[..] {
             connection.channel = Some(channel.to_owned());
             let data = vec![bulk(channel), Value::Int(1)];
-            (Ok(Value::Push { kind: PushKind::Subscribe, data }), Vec::new())
+            (
+                Ok(Value::Push {
+                    kind: PushKind::Subscribe,
+                    data,
+                }),
+                Vec::new(),
+            )
         } else {
             let subscribers = |channel: &str| listeners(&self.connections, server, channel).count();
             self.fleet.execute(server, &words, subscribers)
         };
-        messages.iter().for_each(|message| self.publish(server, message));
-        Some((Exchange { connection: id, host, server, sent, words: owned }, reply))
+        messages
+            .iter()
+            .for_each(|message| self.publish(server, message));
+        Some((
+            Exchange {
+                connection: id,
+                host,
+                server,
+                sent,
+                words: owned,
+            },
+            reply,
+        ))
     }
 
     fn publish(&mut self, server: ServerId, Message { channel, payload }: &Message) {
         let data = vec![bulk(channel), bulk(payload)];
-        let push = Ok(Value::Push { kind: PushKind::Message, data });
+        let push = Ok(Value::Push {
+            kind: PushKind::Message,
+            data,
+        });
         for id in listeners(&self.connections, server, channel).collect::<Vec<_>>() {
             let link = self.link(self.connections[&id].host, server).clone();
-            let copies =
-                if happens(link.push_loss) { 0 } else { 1 + u8::from(happens(link.push_repeats)) };
+            let copies = if happens(link.push_loss) {
+                0
+            } else {
+                1 + u8::from(happens(link.push_repeats))
+            };
             (0..copies).for_each(|_| self.send_reply(id, &push, Rng.up_to(link.most_push_delay)));
         }
     }
@@ -226,12 +282,24 @@ impl NetworkState {
     /// Sends a reply or a push. It arrives after all earlier ones, and then `lateness` later.
     fn send_reply(&mut self, id: u64, reply: &Response, lateness: Duration) {
         let now = self.fleet.now();
-        let Some(&Socket { host, server, is_open: true, .. }) = self.connections.get(&id) else {
+        let Some(&Socket {
+            host,
+            server,
+            is_open: true,
+            ..
+        }) = self.connections.get(&id)
+        else {
             return;
         };
         let sent = now.max(self.fleet.servers[server].busy_until);
         let arrives = sent.saturating_add(self.link(host, server).transit());
-        if let Some(Socket { replies, last_reply, changed, .. }) = self.connections.get_mut(&id) {
+        if let Some(Socket {
+            replies,
+            last_reply,
+            changed,
+            ..
+        }) = self.connections.get_mut(&id)
+        {
             *last_reply = arrives.max(*last_reply);
             let arrives = last_reply.saturating_add(lateness);
             let index = replies.partition_point(|(at, _)| *at <= arrives);
@@ -242,13 +310,21 @@ impl NetworkState {
 
     /// Sends a command, or with `None` the end of the stream.
     fn send_command(&mut self, id: u64, words: Option<Vec<String>>) {
-        let Some(&Socket { host, server, is_open: true, .. }) = self.connections.get(&id) else {
+        let Some(&Socket {
+            host,
+            server,
+            is_open: true,
+            ..
+        }) = self.connections.get(&id)
+        else {
             return;
         };
         let now = self.fleet.now();
         let arrives = now.saturating_add(self.link(host, server).transit());
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.commands.push_back((arrives, words.map(|words| (now, words))));
+            connection
+                .commands
+                .push_back((arrives, words.map(|words| (now, words))));
             connection.changed.notify_one();
         }
     }
@@ -295,7 +371,10 @@ fn listeners<'a>(
     channel: &'a str,
 ) -> impl Iterator<Item = u64> + 'a {
     let listens = move |it: &Socket| it.server == server && it.channel.as_deref() == Some(channel);
-    connections.iter().filter(move |(_, it)| listens(it)).map(|(id, _)| *id)
+    connections
+        .iter()
+        .filter(move |(_, it)| listens(it))
+        .map(|(id, _)| *id)
 }
 
 fn happens(percent: u32) -> bool {
@@ -318,7 +397,9 @@ impl Transport for Interface {
         let state = &mut *self.network.state();
         let host = &mut state.hosts[self.host];
         let server = match host.names.get_mut(name) {
-            Some(servers) => servers.pop_front().inspect(|server| servers.push_back(*server)),
+            Some(servers) => servers
+                .pop_front()
+                .inspect(|server| servers.push_back(*server)),
             None => (0..state.fleet.servers.len()).find(|server| host_name(*server) == name),
         };
         let address = server.map(|server| vec![(Ipv6Addr::from(server as u128), PORT).into()]);
@@ -332,7 +413,11 @@ impl Transport for Interface {
     }
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<DuplexStream>> {
-        let server = if let SocketAddr::V6(it) = address { it.ip().to_bits() as usize } else { 0 };
+        let server = if let SocketAddr::V6(it) = address {
+            it.ip().to_bits() as usize
+        } else {
+            0
+        };
         let (network, host) = (self.network.clone(), self.host);
         let mut state = self.network.state();
         let link = state.link(host, server);
@@ -340,14 +425,21 @@ impl Transport for Interface {
             return pending().boxed();
         }
         let hears_refusal = !link.blocks_commands && !link.blocks_replies;
-        let is_open =
-            matches!(state.fleet.servers[server].condition, Condition::Running | Condition::Paused);
+        let is_open = matches!(
+            state.fleet.servers[server].condition,
+            Condition::Running | Condition::Paused
+        );
         if !is_open && hears_refusal {
             return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
         }
         state.last_connection += 1;
         let id = state.last_connection;
-        let mut connection = Socket { host, server, is_open, ..Socket::default() };
+        let mut connection = Socket {
+            host,
+            server,
+            is_open,
+            ..Socket::default()
+        };
         if !is_open {
             connection.reset();
         }
@@ -401,14 +493,21 @@ impl Carrier {
             self.network.serve(server);
             let (changed, wait) = {
                 let mut state = self.network.state();
-                let (now, next) = (state.fleet.now(), state.next(state.connections.get(&self.id)?));
+                let (now, next) = (
+                    state.fleet.now(),
+                    state.next(state.connections.get(&self.id)?),
+                );
                 let connection = state.connections.get_mut(&self.id)?;
                 if next[1].is_some_and(|due| due <= now)
                     || !connection.is_open && connection.replies.is_empty()
                 {
                     return connection.replies.pop_front().map(|(_, reply)| reply);
                 }
-                let wait = next.into_iter().flatten().min().map(|due| due.saturating_sub(now));
+                let wait = next
+                    .into_iter()
+                    .flatten()
+                    .min()
+                    .map(|due| due.saturating_sub(now));
                 (connection.changed.clone(), wait)
             };
             match wait {

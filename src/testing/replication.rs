@@ -62,15 +62,25 @@ impl ReplicationState {
     /// The reply to `INFO replication`.
     pub(super) fn info(&self, now: Duration) -> String {
         let Self { id, offset, .. } = self;
-        let role = if self.primary.is_some() { "slave" } else { "master" };
-        let mut info = format!("role:{role}\r\nconnected_slaves:{}\r\n", self.replicas.len());
+        let role = if self.primary.is_some() {
+            "slave"
+        } else {
+            "master"
+        };
+        let mut info = format!(
+            "role:{role}\r\nconnected_slaves:{}\r\n",
+            self.replicas.len()
+        );
         for (index, (replica, (offset, heard))) in self.replicas.iter().enumerate() {
             let (ip, lag) = (host_name(*replica), now.saturating_sub(*heard).as_secs());
             info += &format!(
                 "slave{index}:ip={ip},port={PORT},state=online,offset={offset},lag={lag}\r\n"
             );
         }
-        let (former, backlog) = (self.former.unwrap_or_default().0, u8::from(self.has_backlog));
+        let (former, backlog) = (
+            self.former.unwrap_or_default().0,
+            u8::from(self.has_backlog),
+        );
         info + &format!(
             "master_replid:{id:040x}\r\nmaster_replid2:{former:040x}\r\n\
              master_repl_offset:{offset}\r\nrepl_backlog_active:{backlog}\r\n"
@@ -92,12 +102,15 @@ impl Fleet {
         }
         if own.id != its.id {
             // A replica that has a write which the primary lacks cannot continue its stream.
-            own.former = its.former.filter(|(id, end)| *id == own.id && own.offset <= *end);
+            own.former = its
+                .former
+                .filter(|(id, end)| *id == own.id && own.offset <= *end);
         }
         (own.primary, own.id, own.offset) = (Some(primary), its.id, its.offset);
         own.has_backlog = true;
         own.replicas.clear();
-        its.replicas.insert(replica, (its.offset, self.clock.elapsed()));
+        its.replicas
+            .insert(replica, (its.offset, self.clock.elapsed()));
         its.syncs += 1;
     }
 
@@ -120,13 +133,19 @@ impl Fleet {
     /// `WAIT`, except that it does not wait: the replicas acknowledge what they have. Returns how
     /// many have everything.
     pub(super) fn prompt_replicas(&mut self, primary: ServerId) -> usize {
-        let replicas = self.servers.iter_mut().map(|server| &mut server.replication);
+        let replicas = self
+            .servers
+            .iter_mut()
+            .map(|server| &mut server.replication);
         replicas
             .filter(|it| it.primary == Some(primary))
             .for_each(|it| it.next_acknowledgement = Duration::ZERO);
         self.replicate();
         let own = &self.servers[primary].replication;
-        own.replicas.values().filter(|(offset, _)| *offset >= own.offset).count()
+        own.replicas
+            .values()
+            .filter(|(offset, _)| *offset >= own.offset)
+            .count()
     }
 
     pub(super) fn detach(&mut self, replica: ServerId) {
@@ -145,11 +164,18 @@ impl Fleet {
         }
         own.offset += 1;
         let (now, id) = (self.now(), self.servers[primary].replication.id);
-        let replicas = self.servers.iter_mut().map(|server| &mut server.replication);
+        let replicas = self
+            .servers
+            .iter_mut()
+            .map(|server| &mut server.replication);
         for replica in replicas.filter(|it| it.primary == Some(primary) && it.id == id) {
             let words = words.iter().map(|word| (*word).to_owned()).collect();
             let arrives = now.saturating_add(replica.lag);
-            replica.incoming.push_back(Write { arrives, millis, words });
+            replica.incoming.push_back(Write {
+                arrives,
+                millis,
+                words,
+            });
         }
     }
 
@@ -159,7 +185,9 @@ impl Fleet {
         for index in 0..self.servers.len() {
             let server = &mut self.servers[index];
             let own = &mut server.replication;
-            let Some(primary) = own.primary.filter(|_| server.condition == Condition::Running)
+            let Some(primary) = own
+                .primary
+                .filter(|_| server.condition == Condition::Running)
             else {
                 continue;
             };
@@ -173,7 +201,9 @@ impl Fleet {
                 own.next_acknowledgement = now + ACKNOWLEDGE;
                 let offset = own.offset;
                 let listed = &mut self.servers[primary].replication.replicas;
-                listed.entry(index).and_modify(|acknowledged| *acknowledged = (offset, now));
+                listed
+                    .entry(index)
+                    .and_modify(|acknowledged| *acknowledged = (offset, now));
             }
         }
     }

@@ -153,8 +153,10 @@ impl Fleet {
     /// replication ids then look like those of a promoted replica.
     #[cfg(test)]
     pub(crate) fn start_from(&mut self, index: ServerId, snapshot: Store) {
-        let replication =
-            std::mem::replace(&mut self.servers[index].replication, ReplicationState::new());
+        let replication = std::mem::replace(
+            &mut self.servers[index].replication,
+            ReplicationState::new(),
+        );
         self.start(index);
         (self.servers[index].store, self.servers[index].replication) = (snapshot, replication);
         self.promote(index);
@@ -186,8 +188,10 @@ impl Fleet {
             }
             (_, ["EVALSHA", hash, call @ ..]) => match self.script(index, hash, call) {
                 Ok(script) => {
-                    let (micros, denied) =
-                        (self.servers[index].micros(now), self.servers[index].denied_to_scripts);
+                    let (micros, denied) = (
+                        self.servers[index].micros(now),
+                        self.servers[index].denied_to_scripts,
+                    );
                     let command = |words: &[&str]| self.access(index, now, words);
                     return lua::run(script, call, micros, denied, subscribers, command);
                 }
@@ -209,7 +213,10 @@ impl Fleet {
             self.route(index, key)?;
         }
         let server = &mut self.servers[index];
-        let script = *server.scripts.get(hash).ok_or("NOSCRIPT No matching script")?;
+        let script = *server
+            .scripts
+            .get(hash)
+            .ok_or("NOSCRIPT No matching script")?;
         server.calls += u64::from(!matches!(script, Script::Handshake | Script::Term));
         Ok(script)
     }
@@ -235,30 +242,46 @@ impl Fleet {
     /// `key`.
     fn route(&self, index: ServerId, key: &str) -> Result<(), String> {
         let server = &self.servers[index];
-        let mut view = server.view.iter().filter(|_| server.mode == ServerMode::Cluster);
+        let mut view = server
+            .view
+            .iter()
+            .filter(|_| server.mode == ServerMode::Cluster);
         match view.find(|shard| shard.primary != index && shard.slots.contains(&hash_slot(key))) {
-            Some(shard) => {
-                Err(format!("MOVED {} {}:{PORT}", hash_slot(key), host_name(shard.primary)))
-            }
+            Some(shard) => Err(format!(
+                "MOVED {} {}:{PORT}",
+                hash_slot(key),
+                host_name(shard.primary)
+            )),
             None => Ok(()),
         }
     }
 
     fn sentinel(&self, index: ServerId, words: &[&str]) -> Response {
         let server = &self.servers[index];
-        let sentinels = self.servers.iter().filter(|other| other.mode == ServerMode::Sentinel);
-        let others = if server.knows_peers { sentinels.count() - 1 } else { 0 };
+        let sentinels = self
+            .servers
+            .iter()
+            .filter(|other| other.mode == ServerMode::Sentinel);
+        let others = if server.knows_peers {
+            sentinels.count() - 1
+        } else {
+            0
+        };
         match (words, server.view.first()) {
             (["myid"], _) => Ok(member_id(index)),
-            (["get-master-addr-by-name", SERVICE], Some(shard)) => {
-                Ok(Value::Array(vec![self.announced(shard.primary), bulk(PORT)]))
-            }
+            (["get-master-addr-by-name", SERVICE], Some(shard)) => Ok(Value::Array(vec![
+                self.announced(shard.primary),
+                bulk(PORT),
+            ])),
             (["get-master-addr-by-name", _], _) => Ok(Value::Nil),
             (["master", SERVICE], Some(shard)) => {
                 let fields = [
                     [bulk("ip"), self.announced(shard.primary)],
                     [bulk("port"), bulk(PORT)],
-                    [bulk("runid"), bulk(format!("{:040x}", self.servers[shard.primary].run_id))],
+                    [
+                        bulk("runid"),
+                        bulk(format!("{:040x}", self.servers[shard.primary].run_id)),
+                    ],
                     [bulk("config-epoch"), bulk(shard.epoch)],
                     [bulk("num-other-sentinels"), bulk(others)],
                 ];
@@ -300,15 +323,24 @@ impl Server {
                 )
             }
             "replication" => self.replication.info(now),
-            "stats" => format!("sync_full:{}\r\nsync_partial_ok:0\r\n", self.replication.syncs),
+            "stats" => format!(
+                "sync_full:{}\r\nsync_partial_ok:0\r\n",
+                self.replication.syncs
+            ),
             _ => String::new(),
         }
     }
 
     fn load(&mut self, code: &str) -> Response {
-        let script = Script::ALL.into_iter().find(|script| code.starts_with(script.code()));
+        let script = Script::ALL
+            .into_iter()
+            .find(|script| code.starts_with(script.code()));
         let script = script.ok_or("ERR memory nodes run only the scripts of redlock-fifo")?;
-        let hash = if code == script.code() { script.hash().to_owned() } else { sha1(code) };
+        let hash = if code == script.code() {
+            script.hash().to_owned()
+        } else {
+            sha1(code)
+        };
         self.scripts.insert(hash.clone(), script);
         Ok(bulk(hash))
     }

@@ -48,7 +48,10 @@ struct SortedSet {
     scores: BTreeMap<Arc<str>, i64>,
 }
 
-static EMPTY: SortedSet = SortedSet { members: Vec::new(), scores: BTreeMap::new() };
+static EMPTY: SortedSet = SortedSet {
+    members: Vec::new(),
+    scores: BTreeMap::new(),
+};
 
 impl Store {
     /// Runs one command.
@@ -66,7 +69,12 @@ impl Store {
             }
             ["GETRANGE", key, "0", last] => {
                 let text = self.get(now, key)?.unwrap_or_default().as_bytes();
-                Value::BulkString(text.iter().take(integer(last)? as usize + 1).copied().collect())
+                Value::BulkString(
+                    text.iter()
+                        .take(integer(last)? as usize + 1)
+                        .copied()
+                        .collect(),
+                )
             }
             ["FLUSHALL"] => {
                 self.keys.clear();
@@ -76,21 +84,33 @@ impl Store {
             ["PEXPIRE", key, duration] => {
                 let expires = now.checked_add(integer(duration)?).ok_or(BAD_EXPIRY)?;
                 let entry = self.keys.get_mut(key).filter(|entry| entry.is_alive(now));
-                Value::Int(entry.map(|entry| entry.expires = Some(expires)).is_some().into())
+                Value::Int(
+                    entry
+                        .map(|entry| entry.expires = Some(expires))
+                        .is_some()
+                        .into(),
+                )
             }
             // One page covers all keys.
-            ["SCAN", _, "COUNT", _] => {
-                Value::Array(vec![bulk("0"), Value::Array(self.keys(now).map(bulk).collect())])
-            }
+            ["SCAN", _, "COUNT", _] => Value::Array(vec![
+                bulk("0"),
+                Value::Array(self.keys(now).map(bulk).collect()),
+            ]),
             ["ZCARD", key] => count(self.members(now, key)?.len()),
             ["ZSCORE", key, member] => {
                 let score = self.sorted(now, key)?.scores.get(member);
                 score.map_or(Value::Nil, bulk)
             }
-            ["ZRANK", key, member] => self.sorted(now, key)?.rank(member).map_or(Value::Nil, count),
+            ["ZRANK", key, member] => self
+                .sorted(now, key)?
+                .rank(member)
+                .map_or(Value::Nil, count),
             ["ZRANGE", key, first, last, ref options @ ..] => {
                 let set = self.sorted(now, key)?;
-                list(&set.members[set.by_rank(integer(first)?, integer(last)?)], options)?
+                list(
+                    &set.members[set.by_rank(integer(first)?, integer(last)?)],
+                    options,
+                )?
             }
             ["ZRANGEBYSCORE", key, min, max, "LIMIT", "0", most] => {
                 let set = self.sorted(now, key)?;
@@ -112,7 +132,9 @@ impl Store {
                 let (min, max) = (score(min)?, score(max)?);
                 count(self.change_sorted(now, key, |set| {
                     let removed = set.members.drain(set.by_score(min, max));
-                    removed.filter_map(|(_, member)| set.scores.remove(&member)).count()
+                    removed
+                        .filter_map(|(_, member)| set.scores.remove(&member))
+                        .count()
                 })?)
             }
             _ => return Err(UNSUPPORTED),
@@ -123,15 +145,19 @@ impl Store {
     pub(crate) fn is_write(words: &[&str]) -> bool {
         matches!(
             words,
-            ["SET" | "DEL" | "FLUSHALL" | "PEXPIRE" | "ZADD" | "ZREM" | "ZREMRANGEBYSCORE", ..]
+            [
+                "SET" | "DEL" | "FLUSHALL" | "PEXPIRE" | "ZADD" | "ZREM" | "ZREMRANGEBYSCORE",
+                ..
+            ]
         )
     }
 
     /// Moves some keys to another store, as a cluster does with those of a hash slot.
     #[cfg(test)]
     pub(crate) fn take(&mut self, is_moved: impl Fn(&str) -> bool) -> Self {
-        let (moved, kept) =
-            std::mem::take(&mut self.keys).into_iter().partition(|(key, _)| is_moved(key));
+        let (moved, kept) = std::mem::take(&mut self.keys)
+            .into_iter()
+            .partition(|(key, _)| is_moved(key));
         self.keys = kept;
         Self { keys: moved }
     }
@@ -143,7 +169,10 @@ impl Store {
 
     /// All keys that have not expired, in order.
     pub(crate) fn keys(&self, now: i64) -> impl Iterator<Item = &str> {
-        self.keys.iter().filter(move |(_, entry)| entry.is_alive(now)).map(|(key, _)| key.as_str())
+        self.keys
+            .iter()
+            .filter(move |(_, entry)| entry.is_alive(now))
+            .map(|(key, _)| key.as_str())
     }
 
     /// `GET key`.
@@ -162,7 +191,9 @@ impl Store {
 
     /// `PTTL key`: -2 if there is no such key, and -1 if it has no expiry.
     pub(crate) fn ttl(&self, now: i64, key: &str) -> i64 {
-        self.entry(now, key).map_or(-2, |entry| entry.expires.map_or(-1, |expires| expires - now))
+        self.entry(now, key).map_or(-2, |entry| {
+            entry.expires.map_or(-1, |expires| expires - now)
+        })
     }
 
     /// The members of a sorted set, in order.
@@ -185,16 +216,24 @@ impl Store {
         let expires = match *expiry {
             [] => None,
             ["KEEPTTL"] => old.and_then(|old| old.expires),
-            ["PX", duration] => {
-                Some(positive(duration).and_then(|it| it.checked_add(now)).ok_or(BAD_EXPIRY)?)
-            }
+            ["PX", duration] => Some(
+                positive(duration)
+                    .and_then(|it| it.checked_add(now))
+                    .ok_or(BAD_EXPIRY)?,
+            ),
             ["PXAT", at] => Some(positive(at).ok_or(BAD_EXPIRY)?),
             _ => return Err(UNSUPPORTED),
         };
         if !is_allowed {
             return Ok(Value::Nil);
         }
-        self.keys.insert(key.to_owned(), StoredKey { data: Data::Text(value.to_owned()), expires });
+        self.keys.insert(
+            key.to_owned(),
+            StoredKey {
+                data: Data::Text(value.to_owned()),
+                expires,
+            },
+        );
         Ok(Value::Okay)
     }
 
@@ -216,12 +255,21 @@ impl Store {
     ) -> Outcome<usize> {
         self.sorted(now, key)?;
         let (mut set, expires) = match self.keys.remove(key).filter(|entry| entry.is_alive(now)) {
-            Some(StoredKey { data: Data::Sorted(set), expires }) => (set, expires),
+            Some(StoredKey {
+                data: Data::Sorted(set),
+                expires,
+            }) => (set, expires),
             _ => (SortedSet::default(), None),
         };
         let changed = change(&mut set);
         if !set.members.is_empty() {
-            self.keys.insert(key.to_owned(), StoredKey { data: Data::Sorted(set), expires });
+            self.keys.insert(
+                key.to_owned(),
+                StoredKey {
+                    data: Data::Sorted(set),
+                    expires,
+                },
+            );
         }
         Ok(changed)
     }
@@ -235,12 +283,15 @@ impl StoredKey {
 
 impl SortedSet {
     fn rank(&self, member: &str) -> Option<usize> {
-        self.scores.get(member).map(|score| self.index(*score, member))
+        self.scores
+            .get(member)
+            .map(|score| self.index(*score, member))
     }
 
     /// Where a member with this score is, or would be.
     fn index(&self, score: i64, member: &str) -> usize {
-        self.members.partition_point(|(other, name)| (*other, &**name) < (score, member))
+        self.members
+            .partition_point(|(other, name)| (*other, &**name) < (score, member))
     }
 
     /// Adds a member or changes its score. Returns whether the member is new.
@@ -281,7 +332,9 @@ fn list(members: &[Member], options: &[&str]) -> Outcome {
     let members = members.iter();
     Ok(Value::Array(match options {
         [] => members.map(|(_, member)| bulk(member)).collect(),
-        ["WITHSCORES"] => members.flat_map(|(score, member)| [bulk(member), bulk(score)]).collect(),
+        ["WITHSCORES"] => members
+            .flat_map(|(score, member)| [bulk(member), bulk(score)])
+            .collect(),
         _ => return Err(UNSUPPORTED),
     }))
 }
@@ -291,5 +344,9 @@ fn integer(text: &str) -> Outcome<i64> {
 }
 
 fn score(text: &str) -> Outcome<i64> {
-    if text == "-inf" { Ok(i64::MIN) } else { integer(text) }
+    if text == "-inf" {
+        Ok(i64::MIN)
+    } else {
+        integer(text)
+    }
 }

@@ -23,7 +23,11 @@ use crate::{
 };
 
 fn ask(network: &Network, server: usize, command: &str) -> Response {
-    network.state().fleet.execute(server, &Vec::from_iter(command.split(' ')), |_| 0).0
+    network
+        .state()
+        .fleet
+        .execute(server, &Vec::from_iter(command.split(' ')), |_| 0)
+        .0
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +46,9 @@ enum Step {
 fn summarize(infos: &[String], ids: &mut Vec<String>) -> Vec<String> {
     let fields = |info: &String| -> BTreeMap<String, String> {
         let fields = info.lines().filter_map(|line| line.split_once(':'));
-        fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+        fields
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect()
     };
     let infos: Vec<_> = infos.iter().map(fields).collect();
     let offset =
@@ -72,7 +78,10 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
         "--repl-ping-replica-period",
         "3600",
     ];
-    let (real, network) = ([(); 2].map(|()| Server::start_tcp(&options)), Network::new());
+    let (real, network) = (
+        [(); 2].map(|()| Server::start_tcp(&options)),
+        Network::new(),
+    );
     for _ in &real {
         network.state().fleet.add(ServerMode::Standalone);
     }
@@ -112,8 +121,10 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
             |server| from_redis_value(ask(&network, server, "INFO replication").unwrap()).unwrap();
         let expected = summarize(&[0, 1].map(info), &mut fake_ids);
         until(&format!("{step:?} gives {expected:?}"), || {
-            let (infos, mut ids) =
-                (real.each_ref().map(|it| it.text(&["INFO", "replication"])), real_ids.clone());
+            let (infos, mut ids) = (
+                real.each_ref().map(|it| it.text(&["INFO", "replication"])),
+                real_ids.clone(),
+            );
             let is_same = summarize(&infos, &mut ids) == expected;
             real_ids = if is_same { ids } else { real_ids.clone() };
             is_same
@@ -129,7 +140,10 @@ async fn sentinels_reply_as_real_ones_do() {
     real.discover().await;
     let answers = |command: &str| {
         let words = Vec::from_iter(command.split(' '));
-        [real.sentinels[0].try_command(&words).ok(), ask(&network, 2, command).ok()]
+        [
+            real.sentinels[0].try_command(&words).ok(),
+            ask(&network, 2, command).ok(),
+        ]
     };
     let field = |name: &str| {
         let fields = |reply: Option<Value>| {
@@ -163,9 +177,15 @@ async fn sentinels_reply_as_real_ones_do() {
     .await;
     assert_eq!(field("config-epoch"), ["1"; 2]);
     let named = answers(&format!("SENTINEL get-master-addr-by-name {SERVICE}"));
-    let named =
-        named.map(|reply| from_redis_value::<[String; 2]>(reply.unwrap()).unwrap().join(":"));
-    assert_eq!(named, [real.replicas[0].address(), "memory-1:6379".to_owned()]);
+    let named = named.map(|reply| {
+        from_redis_value::<[String; 2]>(reply.unwrap())
+            .unwrap()
+            .join(":")
+    });
+    assert_eq!(
+        named,
+        [real.replicas[0].address(), "memory-1:6379".to_owned()]
+    );
 }
 
 #[tokio::test]
@@ -173,20 +193,27 @@ async fn members_of_a_cluster_redirect_as_real_ones_do() {
     let (real, network) = (Cluster::start(3).await, Network::new());
     let mut fake = Deployment::start(&mut network.state(), Topology::Cluster, 1);
     // Use the fake's order: the primaries, then their replicas.
-    let members =
-        real.shards.iter().map(|it| &it.primary).chain(real.shards.iter().map(|it| &it.replica));
+    let members = real
+        .shards
+        .iter()
+        .map(|it| &it.primary)
+        .chain(real.shards.iter().map(|it| &it.replica));
     let members: Vec<&Server> = members.collect();
     let agree = async |what| {
         let is_same = |(index, member): (usize, &&Server)| {
-            let real =
-                member.try_command(&["GET", "b"]).map_err(|error| error.code().map(str::to_owned));
+            let real = member
+                .try_command(&["GET", "b"])
+                .map_err(|error| error.code().map(str::to_owned));
             let fake =
                 ask(&network, index, "GET b").map_err(|it| it.split(' ').next().map(str::to_owned));
             real == fake
         };
         until(what, || members.iter().enumerate().all(is_same)).await;
     };
-    assert_eq!(members[0].number(&["CLUSTER", "KEYSLOT", "b"]), hash_slot("b") as i64);
+    assert_eq!(
+        members[0].number(&["CLUSTER", "KEYSLOT", "b"]),
+        hash_slot("b") as i64
+    );
     let ranges = |reply: Value| {
         let bounds = |range: &Value| format!("{:?}", &range.as_sequence().unwrap()[..2]);
         std::collections::BTreeSet::from_iter(reply.as_sequence().unwrap().iter().map(bounds))

@@ -27,13 +27,23 @@ fn invoke(
     micros: u64,
     subscribers: impl Fn(&str) -> usize,
 ) -> (Value, Vec<Message>) {
-    run(invocation.script, &words(invocation), store, micros, subscribers)
+    run(
+        invocation.script,
+        &words(invocation),
+        store,
+        micros,
+        subscribers,
+    )
 }
 
 /// The words that follow the hash in `EVALSHA`.
 fn words(invocation: &Invocation) -> Vec<String> {
     let call = invocation.encode("", None);
-    codec::words(&call).into_iter().skip(2).map(|it| String::from_utf8_lossy(it).into()).collect()
+    codec::words(&call)
+        .into_iter()
+        .skip(2)
+        .map(|it| String::from_utf8_lossy(it).into())
+        .collect()
 }
 
 fn run(

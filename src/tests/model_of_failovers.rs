@@ -164,20 +164,43 @@ impl Failovers {
     fn server(&self, started: Time) -> member::Server {
         let (grace, delay, entry_ttl) =
             (duration(GRACE), duration(self.delay), duration(ENTRY_TTL));
-        let timing =
-            TermTiming { restart_grace: grace, grace, delay, entry_ttl, ..TermTiming::default() };
-        member::Server { timing, drift: 0.0, started, serves_since: started }
+        let timing = TermTiming {
+            restart_grace: grace,
+            grace,
+            delay,
+            entry_ttl,
+            ..TermTiming::default()
+        };
+        member::Server {
+            timing,
+            drift: 0.0,
+            started,
+            serves_since: started,
+        }
     }
 
     /// How long after it began a term opens, and how long after a client has joined it renews.
     fn times(&self, cause: TermCause) -> (Ticks, Ticks) {
-        let times = takeover(cause, now().plus(duration(self.delay)), now(), &self.server(now()))
-            .expect("a grace");
+        let times = takeover(
+            cause,
+            now().plus(duration(self.delay)),
+            now(),
+            &self.server(now()),
+        )
+        .expect("a grace");
         let [opens, renews] =
             [times.opens, times.renews_from].map(|it| it.since(now()).as_secs() as Ticks);
         (
-            if self.has(Rule::TakeoverDelay) { opens } else { GRACE },
-            if self.has(Rule::RenewalDelay) { renews } else { 0 },
+            if self.has(Rule::TakeoverDelay) {
+                opens
+            } else {
+                GRACE
+            },
+            if self.has(Rule::RenewalDelay) {
+                renews
+            } else {
+                0
+            },
         )
     }
 
@@ -186,23 +209,32 @@ impl Failovers {
     fn checks_in(&self, vouched: u8, inherited: u8, age: Ticks, source: Source) -> bool {
         let has = |objection| self.has(Rule::Objection(objection));
         let copy = Inheritance {
-            vouched: if has(Objection::UnknownMember) { vouched.into() } else { 0 },
+            vouched: if has(Objection::UnknownMember) {
+                vouched.into()
+            } else {
+                0
+            },
             inherited: inherited.into(),
             refreshed: now().minus(duration(if has(Objection::LongOutage) { age } else { 0 })),
             begins: now().plus(duration(self.delay)),
         };
         let has_restarted = source == Source::Snapshot && has(Objection::Restart);
-        Objection::of(copy, &self.server(if has_restarted { now() } else { Time::ORIGIN }))
-            .is_none()
+        Objection::of(
+            copy,
+            &self.server(if has_restarted { now() } else { Time::ORIGIN }),
+        )
+        .is_none()
     }
 
     /// The members that a copy makes a successor await; `None` if its term cannot open early.
     fn awaited(&self, source: Source, record: Record) -> Option<[bool; CLIENTS]> {
         let mut awaited = [false; CLIENTS];
         for entry in record.entries.into_iter().flatten() {
-            awaited
-                [usize::from(entry.owner.filter(|_| self.checks_in(0, 0, entry.age, source))?)] =
-                true;
+            awaited[usize::from(
+                entry
+                    .owner
+                    .filter(|_| self.checks_in(0, 0, entry.age, source))?,
+            )] = true;
         }
         (awaited.contains(&true) && (record.is_complete || !self.has(Rule::OpenCopy)))
             .then_some(awaited)
@@ -227,9 +259,15 @@ impl World {
     fn refresh(&mut self, model: &Failovers, client: usize, index: u8) -> Option<()> {
         let known = self.entry(client, index);
         let serial = known.or_else(|| self.join(model, client, index))?;
-        let (server, me) = (&mut self.servers[usize::from(index)], &mut self.clients[client]);
+        let (server, me) = (
+            &mut self.servers[usize::from(index)],
+            &mut self.clients[client],
+        );
         let record = &mut server.record;
-        record.entries[usize::from(serial) - 1] = Some(Entry { owner: Some(client as u8), age: 0 });
+        record.entries[usize::from(serial) - 1] = Some(Entry {
+            owner: Some(client as u8),
+            age: 0,
+        });
         for entry in &mut record.entries {
             entry.take_if(|it| it.age >= ENTRY_TTL);
         }
@@ -241,7 +279,10 @@ impl World {
         } else {
             record.serial
         };
-        if server.opens == 0 || server.recovery.is_some_and(|(_, awaited)| !awaited.contains(&true))
+        if server.opens == 0
+            || server
+                .recovery
+                .is_some_and(|(_, awaited)| !awaited.contains(&true))
         {
             (server.opens, server.recovery, record.is_complete, me.renews) = (0, None, true, 0);
             // The script waits until all clients that took the server for a lone one have joined.
@@ -280,8 +321,12 @@ impl World {
         let serial = Some(server.record.serial).filter(|it| usize::from(*it) <= SERIALS)?;
         self.give_up_id(client);
         let renews = model.times(TermCause::Start).1;
-        self.clients[client] =
-            Client { term: Some((index, serial)), renews, vote: me.vote, ..Client::default() };
+        self.clients[client] = Client {
+            term: Some((index, serial)),
+            renews,
+            vote: me.vote,
+            ..Client::default()
+        };
         Some(serial)
     }
 
@@ -305,13 +350,22 @@ impl World {
 
     fn promote(&mut self, model: &Failovers, source: Source, copy: Record) -> Option<()> {
         let new = self.servers.iter().position(|it| it.reach == 0)?;
-        self.servers.iter_mut().for_each(|it| it.reach = it.reach.min(model.delay));
+        self.servers
+            .iter_mut()
+            .for_each(|it| it.reach = it.reach.min(model.delay));
         if let Source::Stalled(old) = source {
             self.servers[usize::from(old)].reattached = ENTRY_TTL;
         }
         let (opens, _) = model.times(TermCause::Failover);
-        let recovery = model.awaited(source, copy).map(|awaited| (copy.serial, awaited));
-        self.servers[new] = Server { reach: model.delay + 1, opens, recovery, ..Server::default() };
+        let recovery = model
+            .awaited(source, copy)
+            .map(|awaited| (copy.serial, awaited));
+        self.servers[new] = Server {
+            reach: model.delay + 1,
+            opens,
+            recovery,
+            ..Server::default()
+        };
         Some(())
     }
 
@@ -322,18 +376,31 @@ impl World {
                 client.renews = 0;
             }
         }
-        if let Some((source, _)) = self.copy.as_mut().filter(|it| it.0 == Source::Stalled(index)) {
+        if let Some((source, _)) = self
+            .copy
+            .as_mut()
+            .filter(|it| it.0 == Source::Stalled(index))
+        {
             *source = Source::Detached;
         }
     }
 
     fn tick(&mut self, model: &Failovers) {
-        self.entries().for_each(|entry| entry.age = (entry.age + 1).min(ENTRY_TTL));
-        let of_clients = self.clients.iter_mut().flat_map(|it| [&mut it.vote, &mut it.renews]);
+        self.entries()
+            .for_each(|entry| entry.age = (entry.age + 1).min(ENTRY_TTL));
+        let of_clients = self
+            .clients
+            .iter_mut()
+            .flat_map(|it| [&mut it.vote, &mut it.renews]);
         let of_servers = self.servers.iter_mut().flat_map(|it| {
-            it.keys.iter_mut().chain([&mut it.opens, &mut it.reattached]).chain(&mut it.opens_alone)
+            it.keys
+                .iter_mut()
+                .chain([&mut it.opens, &mut it.reattached])
+                .chain(&mut it.opens_alone)
         });
-        of_clients.chain(of_servers).for_each(|timer| *timer = timer.saturating_sub(1));
+        of_clients
+            .chain(of_servers)
+            .for_each(|timer| *timer = timer.saturating_sub(1));
         for index in 0..SERVERS {
             match self.servers[index].reach {
                 1 => self.wipe(index as u8),
@@ -347,9 +414,12 @@ impl World {
 
     /// Forgets what cannot matter any more, so that equal states are found equal.
     fn tidy(&mut self, model: &Failovers) {
-        self.copy.take_if(|(source, record)| model.awaited(*source, *record).is_none());
+        self.copy
+            .take_if(|(source, record)| model.awaited(*source, *record).is_none());
         for client in (0..CLIENTS).filter(|client| self.clients[*client].vote == 0) {
-            self.servers.iter_mut().for_each(|server| server.keys[client] = 0);
+            self.servers
+                .iter_mut()
+                .for_each(|server| server.keys[client] = 0);
         }
     }
 }
@@ -398,7 +468,9 @@ impl Model for Failovers {
             }
             Action::Copy(source, of) => world.copy = Some((source, server(of).record)),
             Action::Detach => {
-                let (Source::Stalled(of), record) = last.copy? else { return None };
+                let (Source::Stalled(of), record) = last.copy? else {
+                    return None;
+                };
                 (world.servers[usize::from(of)].reattached, world.copy) =
                     (ENTRY_TTL, Some((Source::Detached, record)));
             }
@@ -406,13 +478,21 @@ impl Model for Failovers {
                 // Only an address lets a server pass for a lone one, and there a new primary must
                 // not restart while its predecessor is reachable.
                 let reach = server(index).reach;
-                let may_seem_alone =
-                    last.servers.iter().all(|it| it.reach == 0 || it.reach >= reach);
-                let (opens, opens_alone) =
-                    (self.times(TermCause::Start).0, may_seem_alone.then_some(GRACE));
+                let may_seem_alone = last
+                    .servers
+                    .iter()
+                    .all(|it| it.reach == 0 || it.reach >= reach);
+                let (opens, opens_alone) = (
+                    self.times(TermCause::Start).0,
+                    may_seem_alone.then_some(GRACE),
+                );
                 world.wipe(index);
-                world.servers[usize::from(index)] =
-                    Server { reach, opens, opens_alone, ..Server::default() };
+                world.servers[usize::from(index)] = Server {
+                    reach,
+                    opens,
+                    opens_alone,
+                    ..Server::default()
+                };
             }
             Action::PromoteCopy => {
                 let (source, record) = last.copy?;
@@ -445,20 +525,40 @@ impl Model for Failovers {
 
 #[test]
 fn s9_a_server_that_can_grant_has_every_valid_vote() {
-    let depth = if std::env::var_os("DEEP").is_some() { usize::MAX } else { DEPTH };
+    let depth = if std::env::var_os("DEEP").is_some() {
+        usize::MAX
+    } else {
+        DEPTH
+    };
     let threads = available_parallelism().map_or(1, usize::from);
     for delay in DELAYS {
-        let checker = Failovers { without: None, delay }.checker().threads(threads);
+        let checker = Failovers {
+            without: None,
+            delay,
+        }
+        .checker()
+        .threads(threads);
         let checker = checker.target_max_depth(depth).spawn_bfs().join();
-        println!("{} states, depth {}", checker.unique_state_count(), checker.max_depth());
-        assert_eq!(checker.discovery(INVARIANT).map(|path| path.into_actions()), None);
+        println!(
+            "{} states, depth {}",
+            checker.unique_state_count(),
+            checker.max_depth()
+        );
+        assert_eq!(
+            checker.discovery(INVARIANT).map(|path| path.into_actions()),
+            None
+        );
         assert!(checker.discovery(EARLY).is_some());
     }
 }
 
 #[test]
 fn each_rule_of_the_failover_is_needed() {
-    let objections = [Objection::UnknownMember, Objection::LongOutage, Objection::Restart];
+    let objections = [
+        Objection::UnknownMember,
+        Objection::LongOutage,
+        Objection::Restart,
+    ];
     let others = [
         Rule::TakeoverDelay,
         Rule::RenewalDelay,
@@ -469,9 +569,16 @@ fn each_rule_of_the_failover_is_needed() {
     ];
     for rule in others.into_iter().chain(objections.map(Rule::Objection)) {
         let delay = DELAYS[usize::from(rule == Rule::TakeoverDelay)];
-        let checker = Failovers { without: Some(rule), delay }.checker().target_max_depth(DEPTH);
+        let checker = Failovers {
+            without: Some(rule),
+            delay,
+        }
+        .checker()
+        .target_max_depth(DEPTH);
         let path = checker.spawn_bfs().join().discovery(INVARIANT);
-        let steps = path.unwrap_or_else(|| panic!("{rule:?} is not needed")).into_actions();
+        let steps = path
+            .unwrap_or_else(|| panic!("{rule:?} is not needed"))
+            .into_actions();
         println!("without {rule:?}: {steps:?}");
     }
 }

@@ -17,12 +17,34 @@ fn labels(requests: &[RequestInfo]) -> Vec<&str> {
 #[tokio::test(start_paused = true)]
 async fn a_label_shows_whatever_it_looks_like() {
     let cluster = nodes(&[1; 3]);
-    let redlock = patient(&cluster).client_name("web:1").connect().await.unwrap();
-    let permit = redlock.semaphore("sample", 3).acquire_many(2, TTL).await.unwrap();
+    let redlock = patient(&cluster)
+        .client_name("web:1")
+        .connect()
+        .await
+        .unwrap();
+    let permit = redlock
+        .semaphore("sample", 3)
+        .acquire_many(2, TTL)
+        .await
+        .unwrap();
     let permits = redlock.admin().inspect("sample").await.unwrap().holders()[0].mode();
-    assert!(matches!(permits, Mode::Permits { count: 2, total: 3, .. }));
+    assert!(matches!(
+        permits,
+        Mode::Permits {
+            count: 2,
+            total: 3,
+            ..
+        }
+    ));
     permit.release().await.unwrap();
-    for label in ["10.0.3.7:8080", "x:shared", "x:1/2", "1 2 3", "é %s {a}", &"x".repeat(256)] {
+    for label in [
+        "10.0.3.7:8080",
+        "x:shared",
+        "x:1/2",
+        "1 2 3",
+        "é %s {a}",
+        &"x".repeat(256),
+    ] {
         for mode in [Mode::Exclusive, Mode::Shared, permits] {
             let request = |mode| match mode {
                 Mode::Exclusive => redlock.lock("r", TTL),
@@ -30,10 +52,16 @@ async fn a_label_shows_whatever_it_looks_like() {
                 _ => redlock.semaphore("r", 3).acquire_many(2, TTL),
             };
             let guard = request(mode).label(label).await.unwrap();
-            let next = if mode == Mode::Shared { Mode::Exclusive } else { mode };
+            let next = if mode == Mode::Shared {
+                Mode::Exclusive
+            } else {
+                mode
+            };
             let mut ticket = request(next).label(label).enqueue().await.unwrap();
             let seen = redlock.admin().inspect("r").await.unwrap();
-            let ([holder], [waiter]) = (seen.holders(), seen.waiters()) else { panic!("{seen:?}") };
+            let ([holder], [waiter]) = (seen.holders(), seen.waiters()) else {
+                panic!("{seen:?}")
+            };
             assert_eq!(
                 (holder.client_name(), holder.label(), holder.mode()),
                 (Some("web:1"), Some(label), mode)
@@ -48,12 +76,19 @@ async fn a_label_shows_whatever_it_looks_like() {
     }
     for label in ["", "a\tb", &"x".repeat(257)] {
         let error = redlock.lock("r", TTL).label(label).await.unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::InvalidArgument(_)), "{label}");
+        assert!(
+            matches!(error.kind(), ErrorKind::InvalidArgument(_)),
+            "{label}"
+        );
     }
 }
 
 async fn next(holders: &mut Holders) -> Vec<RequestInfo> {
-    timeout(secs(1), holders.next()).await.unwrap().unwrap().unwrap()
+    timeout(secs(1), holders.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,14 +100,20 @@ async fn a_watch_reports_each_change_and_outlasts_an_outage() {
     let first = redlock.lock("r", TTL).label("first").await.unwrap();
     let second = tokio::spawn(redlock.lock("r", TTL).label("second"));
     assert_eq!(labels(&next(&mut leaders).await), ["first"]);
-    assert!(timeout(3 * TTL, leaders.next()).await.is_err(), "a renewal is no change");
+    assert!(
+        timeout(3 * TTL, leaders.next()).await.is_err(),
+        "a renewal is no change"
+    );
     drop(first);
     let _second = second.await.unwrap().unwrap();
     assert_eq!(labels(&next(&mut leaders).await), ["second"]);
 
     cluster.servers().for_each(|node| node.pause());
     assert!(leaders.next().await.unwrap().unwrap_err().is_retryable());
-    assert!(timeout(secs(2), leaders.next()).await.is_err(), "one error for an outage");
+    assert!(
+        timeout(secs(2), leaders.next()).await.is_err(),
+        "one error for an outage"
+    );
     cluster.servers().for_each(|node| node.resume());
     assert_eq!(labels(&next(&mut leaders).await), ["second"]);
 
@@ -92,13 +133,18 @@ async fn revoke_reports_success_only_if_the_lease_is_over() {
     let redlock = client(&cluster).await;
     let (admin, guard) = (redlock.admin(), redlock.lock("r", TTL).await.unwrap());
     sleep(secs(1)).await;
-    let id = admin.inspect("r").await.unwrap().holders()[0].id().to_owned();
+    let id = admin.inspect("r").await.unwrap().holders()[0]
+        .id()
+        .to_owned();
     assert_eq!(admin.revoke("r", "another", Handoff::Now).await, Ok(false));
 
     cluster.servers().for_each(|node| node.refuse_writes(true));
     let unknown = admin.revoke("r", &id, Handoff::Now).await.unwrap_err();
     assert!(matches!(unknown.kind(), ErrorKind::NoQuorum { .. }));
-    cluster.servers().skip(1).for_each(|node| node.refuse_writes(false));
+    cluster
+        .servers()
+        .skip(1)
+        .for_each(|node| node.refuse_writes(false));
     guard.verify().await.unwrap();
 
     assert_eq!(admin.revoke("r", &id, Handoff::Now).await, Ok(true));

@@ -88,7 +88,11 @@ impl Scene {
         let cluster = MemoryDeployment::new(3);
         let client = async || FifoRedlock::builder().memory(&cluster).connect().await;
         let (client, next) = (client().await, client().await);
-        Self { client: client.expect("memory nodes"), next: next.expect("memory nodes"), cluster }
+        Self {
+            client: client.expect("memory nodes"),
+            next: next.expect("memory nodes"),
+            cluster,
+        }
     }
 
     /// Asserts that the next caller gets the lock, and that nothing is left afterwards.
@@ -100,13 +104,21 @@ impl Scene {
         let start = tokio::time::Instant::now();
         let lock = self.next.lock("r", TTL).wait_timeout(TTL * 2);
         let guard = lock.await.unwrap_or_else(|error| panic!("{case}: {error}"));
-        assert!(start.elapsed() <= fault.delay(), "{case}: {:?}", start.elapsed());
+        assert!(
+            start.elapsed() <= fault.delay(),
+            "{case}: {:?}",
+            start.elapsed()
+        );
         drop(guard);
         fault.heal(&self.cluster);
         self.client.shutdown(TIMEOUT).await.unwrap();
         self.next.shutdown(TIMEOUT).await.unwrap();
         for node in self.cluster.servers() {
-            assert!(node.used().is_empty(), "{case}: {node:?} still has {:?}", node.used());
+            assert!(
+                node.used().is_empty(),
+                "{case}: {node:?} still has {:?}",
+                node.used()
+            );
         }
     }
 }
@@ -153,7 +165,10 @@ async fn sweep<P, T>(
                 break;
             }
         }
-        assert!(finished || !fault.spares_a_quorum(), "{fault:?}: it never came to an end");
+        assert!(
+            finished || !fault.spares_a_quorum(),
+            "{fault:?}: it never came to an end"
+        );
     }
 }
 
@@ -204,7 +219,14 @@ async fn lock_whose_turn_comes_meanwhile() {
 
 #[tokio::test(start_paused = true)]
 async fn shared_lock_beside_a_reader() {
-    let held = async |scene: &Scene| scene.next.lock("r", TTL).shared().await.expect("it is free");
+    let held = async |scene: &Scene| {
+        scene
+            .next
+            .lock("r", TTL)
+            .shared()
+            .await
+            .expect("it is free")
+    };
     let act = async |scene: &Scene, _: &mut LockGuard| scene.client.lock("r", TTL).shared().await;
     sweep(held, act, dropped).await;
 }
@@ -223,7 +245,14 @@ async fn shared_lock_behind_a_writer() {
 #[tokio::test(start_paused = true)]
 async fn ticket_for_a_permit() {
     let act = async |scene: &Scene, (): &mut ()| {
-        scene.client.semaphore("s", 2).acquire(TTL).enqueue().await?.acquire().await
+        scene
+            .client
+            .semaphore("s", 2)
+            .acquire(TTL)
+            .enqueue()
+            .await?
+            .acquire()
+            .await
     };
     sweep(async |_| (), act, dropped).await;
 }
@@ -304,7 +333,11 @@ async fn lock_all_of_free_resources() {
     let act = async |scene: &Scene, (): &mut ()| scene.client.lock_all(["q", "r", "s"], TTL).await;
     sweep(async |_| (), act, dropped).await;
     let act = async |scene: &Scene, (): &mut ()| {
-        scene.client.lock_all(["q", "r", "s"], TTL).try_acquire().await
+        scene
+            .client
+            .lock_all(["q", "r", "s"], TTL)
+            .try_acquire()
+            .await
     };
     sweep(async |_| (), act, dropped).await;
 }
@@ -312,7 +345,11 @@ async fn lock_all_of_free_resources() {
 #[tokio::test(start_paused = true)]
 async fn lock_all_while_one_after_the_other_is_released() {
     let prepare = async |scene: &Scene| {
-        let held = scene.next.lock_all(["r", "t"], TTL).await.expect("they are free");
+        let held = scene
+            .next
+            .lock_all(["r", "t"], TTL)
+            .await
+            .expect("they are free");
         Some(held)
     };
     let act = async |scene: &Scene, held: &mut Option<_>| {
@@ -425,7 +462,11 @@ async fn shutdown_called_again_waits_for_the_same_work() {
         let scene = Scene::new().await;
         drop(hold(&scene).await);
         scene.cluster.servers().for_each(|node| node.pause());
-        assert!(poll_and_drop(polls, scene.client.shutdown(TIMEOUT)).await.is_none());
+        assert!(
+            poll_and_drop(polls, scene.client.shutdown(TIMEOUT))
+                .await
+                .is_none()
+        );
         let refused = scene.client.lock("r", TTL).await;
         assert!(matches!(refused.kind(), Err(ErrorKind::ShutDown)));
         scene.finish(NodeFault::AllHang, "shut down").await;
@@ -470,7 +511,10 @@ async fn aborted_tasks_leave_the_queue_and_release() {
 #[tokio::test(start_paused = true)]
 async fn children_learn_that_the_guard_is_gone() {
     let scene = Scene::new().await;
-    let (dropped, released) = (hold(&scene).await, scene.client.lock("s", TTL).await.unwrap());
+    let (dropped, released) = (
+        hold(&scene).await,
+        scene.client.lock("s", TTL).await.unwrap(),
+    );
     let watchers = [tokio::spawn(dropped.lost()), tokio::spawn(released.lost())];
     let before = dropped.lost();
     settle().await;

@@ -71,20 +71,39 @@ fn missing_keys_keep_their_defaults_and_nodes_may_be_one_string() {
 #[test]
 fn mistakes_are_refused() {
     let with = |line: &str| read(&format!("nodes = 'redis://a'\n{line}"));
-    assert!(with("wait_timout = '1s'").unwrap_err().contains("unknown field `wait_timout`"));
+    assert!(
+        with("wait_timout = '1s'")
+            .unwrap_err()
+            .contains("unknown field `wait_timout`")
+    );
     for (line, says) in [
         ("wait_timeout = 10", "`wait_timeout` must be a duration"),
         ("max_hold = '10'", "`max_hold` must be a duration"),
-        ("fifo_retry_count = -1", "`fifo_retry_count` must be a number"),
-        ("fifo_queue_length = 'many'", "`fifo_queue_length` must be a number"),
+        (
+            "fifo_retry_count = -1",
+            "`fifo_retry_count` must be a number",
+        ),
+        (
+            "fifo_queue_length = 'many'",
+            "`fifo_queue_length` must be a number",
+        ),
     ] {
-        let error = Builder::from(with(line).unwrap()).connect_lazy().unwrap_err().to_string();
+        let error = Builder::from(with(line).unwrap())
+            .connect_lazy()
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(says), "{line}: {error}");
     }
     assert!(read("").unwrap_err().contains("missing field `nodes`"));
     let error =
         Builder::from(read("nodes = 'redis://a'\nusername = 'ann'").unwrap()).connect_lazy();
-    assert!(matches!(error, Err(BuildError::InvalidSetting { setting: "username", .. })));
+    assert!(matches!(
+        error,
+        Err(BuildError::InvalidSetting {
+            setting: "username",
+            ..
+        })
+    ));
 }
 
 #[test]
@@ -92,12 +111,21 @@ fn a_password_is_never_shown() {
     let config =
         read("nodes = ['redis://:1234567@a', 'redis://:1234567@']\npassword = '1234567'").unwrap();
     let mut texts = vec![format!("{config:?}"), shown(config.clone())];
-    texts.push(format!("{:?}", Builder::from(config).connect_lazy().unwrap_err()));
-    for wrong in ["nodes = [['redis://:1234567@a']]", "nodes = 'redis://a'\npassword = 1234567"] {
+    texts.push(format!(
+        "{:?}",
+        Builder::from(config).connect_lazy().unwrap_err()
+    ));
+    for wrong in [
+        "nodes = [['redis://:1234567@a']]",
+        "nodes = 'redis://a'\npassword = 1234567",
+    ] {
         texts.push(read(wrong).unwrap_err());
     }
     let sections =
         toml::from_str::<std::collections::BTreeMap<String, Config>>("lock = 'redis://:1234567@a'");
     texts.push(sections.unwrap_err().message().to_owned());
-    assert!(texts.iter().all(|text| !text.contains("1234567")), "{texts:#?}");
+    assert!(
+        texts.iter().all(|text| !text.contains("1234567")),
+        "{texts:#?}"
+    );
 }

@@ -21,27 +21,46 @@ async fn a_wait_times_out_after_the_configured_number_of_polls() {
         .unwrap();
     let _guard = client.lock("shorts", TTL).await.unwrap();
     let outcome = client.lock("shorts", TTL).await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
+        "{outcome:?}"
+    );
     let mut ticket = client.lock("shorts", TTL).enqueue().await.unwrap();
     let outcome = ticket.acquire().await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
+        "{outcome:?}"
+    );
     let outcome = ticket.acquire().await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::InvalidArgument(_))), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::InvalidArgument(_))),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_full_queue_is_reported_as_full() {
     let cluster = MemoryDeployment::new(3);
-    let client =
-        FifoRedlock::builder().memory(&cluster).fifo_queue_length(2).connect().await.unwrap();
+    let client = FifoRedlock::builder()
+        .memory(&cluster)
+        .fifo_queue_length(2)
+        .connect()
+        .await
+        .unwrap();
     let _guard = client.lock("shorts", TTL).await.unwrap();
     let _first = client.lock("shorts", TTL).enqueue().await.unwrap();
     let _second = client.lock("shorts", TTL).enqueue().await.unwrap();
     settle().await;
     let outcome = client.lock("shorts", TTL).enqueue().await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::QueueFull { waiting: 2, .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::QueueFull { waiting: 2, .. })),
+        "{outcome:?}"
+    );
     let outcome = client.lock("shorts", TTL).wait_timeout(millis(300)).await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -50,12 +69,24 @@ async fn missing_nodes_are_named() {
     let client = with_defaults(&cluster).await;
     cluster.server(0).stop();
     cluster.server(2).stop();
-    let locked = client.lock("shorts", TTL).wait_timeout(millis(300)).await.map(drop);
+    let locked = client
+        .lock("shorts", TTL)
+        .wait_timeout(millis(300))
+        .await
+        .map(drop);
     let tried = client.try_lock("shorts", TTL).await.map(drop);
-    let queued = client.lock("shorts", TTL).wait_timeout(millis(300)).enqueue().await.map(drop);
+    let queued = client
+        .lock("shorts", TTL)
+        .wait_timeout(millis(300))
+        .enqueue()
+        .await
+        .map(drop);
     let inspected = client.admin().inspect("shorts").await.map(drop);
     for outcome in [locked, tried, queued, inspected] {
-        let Err(ErrorKind::NoQuorum { needed, failures, .. }) = outcome.kind() else {
+        let Err(ErrorKind::NoQuorum {
+            needed, failures, ..
+        }) = outcome.kind()
+        else {
             panic!("{outcome:?}");
         };
         assert_eq!(needed, 2);
@@ -84,7 +115,10 @@ async fn a_client_that_is_shut_down_says_so() {
         client.lock("shorts", TTL).enqueue().await.map(drop),
     ];
     for outcome in outcomes {
-        assert!(matches!(outcome.kind(), Err(ErrorKind::ShutDown)), "{outcome:?}");
+        assert!(
+            matches!(outcome.kind(), Err(ErrorKind::ShutDown)),
+            "{outcome:?}"
+        );
     }
     mine.verify().await.unwrap();
     mine.release().await.unwrap();
@@ -103,7 +137,10 @@ async fn an_unconfirmed_release_is_not_a_lost_lease() {
     cluster.server(0).stop();
     cluster.server(1).stop();
     let outcome = guard.release().await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,7 +165,12 @@ async fn a_held_lock_excludes_and_the_second_caller_learns_why() {
     let guard = client.lock("shorts", TTL).await.unwrap();
     let refused = other.lock("shorts", TTL).wait_timeout(secs(2)).await;
     match *refused.unwrap_err().kind() {
-        ErrorKind::TimedOut { position, holder_ttl, waited, .. } => {
+        ErrorKind::TimedOut {
+            position,
+            holder_ttl,
+            waited,
+            ..
+        } => {
             assert!(waited > secs(2) / 2, "{waited:?}");
             assert_eq!(position, 0);
             let left = holder_ttl.expect("somebody holds");
@@ -148,5 +190,8 @@ async fn the_second_caller_learns_how_many_are_ahead() {
     let _first = client.lock("shorts", TTL).enqueue().await.unwrap();
     let _second = client.lock("shorts", TTL).enqueue().await.unwrap();
     let third = client.lock("shorts", TTL).wait_timeout(secs(2)).await;
-    assert!(matches!(third.kind(), Err(ErrorKind::TimedOut { position: 2, .. })), "{third:?}");
+    assert!(
+        matches!(third.kind(), Err(ErrorKind::TimedOut { position: 2, .. })),
+        "{third:?}"
+    );
 }

@@ -127,9 +127,16 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
             drop(held);
         });
         let guard = two.lock("r", ttl).await.unwrap();
-        assert!(guard.remaining() > ttl * 13 / 20, "after {waited:?}: {:?}", guard.remaining());
+        assert!(
+            guard.remaining() > ttl * 13 / 20,
+            "after {waited:?}: {:?}",
+            guard.remaining()
+        );
         let left: Vec<_> = cluster.servers().map(|node| node.ttl("r")).collect();
-        assert!(left.iter().all(|left| *left > Some(ttl - millis(100))), "{left:?}");
+        assert!(
+            left.iter().all(|left| *left > Some(ttl - millis(100))),
+            "{left:?}"
+        );
         advance(secs(7)).await;
         assert!(guard.is_held());
     }

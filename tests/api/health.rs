@@ -13,7 +13,11 @@ const IDLE_HEARTBEAT: std::time::Duration = secs(21);
 async fn assert_ready(redlock: &FifoRedlock, expected: bool) {
     let health = redlock.health();
     let attempt = redlock.try_lock("probe", TTL).await;
-    assert_eq!((health.is_ready(), attempt.is_ok()), (expected, expected), "{health}: {attempt:?}");
+    assert_eq!(
+        (health.is_ready(), attempt.is_ok()),
+        (expected, expected),
+        "{health}: {attempt:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,7 +51,13 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     assert_ready(&redlock, true).await;
     cluster.server(1).refuse_writes(false);
     sleep(HEARTBEAT).await;
-    assert!(redlock.health().nodes().iter().all(|node| node.problem().is_none()));
+    assert!(
+        redlock
+            .health()
+            .nodes()
+            .iter()
+            .all(|node| node.problem().is_none())
+    );
     redlock.shutdown(TTL).await.unwrap();
     assert_ready(&redlock, false).await;
 }
@@ -56,23 +66,40 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
 async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
     let cluster = MemoryDeployment::new(3);
     cluster.servers().for_each(|node| node.stop());
-    let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
+    let redlock = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect_lazy()
+        .unwrap();
     assert_eq!(
         redlock.health().nodes()[0].problem().map(NodeError::kind),
         Some(redlock_fifo::NodeErrorKind::Unreachable)
     );
 
     let began = Instant::now();
-    let error = redlock.lock("r", TTL).wait_timeout(secs(2)).enqueue().await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::NoQuorum { .. }) && error.is_retryable(), "{error}");
+    let error = redlock
+        .lock("r", TTL)
+        .wait_timeout(secs(2))
+        .enqueue()
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::NoQuorum { .. }) && error.is_retryable(),
+        "{error}"
+    );
     assert_eq!(began.elapsed(), secs(2));
 
-    let (lock, ticket) =
-        (tokio::spawn(redlock.lock("r", TTL)), tokio::spawn(redlock.lock("q", TTL).enqueue()));
+    let (lock, ticket) = (
+        tokio::spawn(redlock.lock("r", TTL)),
+        tokio::spawn(redlock.lock("q", TTL).enqueue()),
+    );
     sleep(secs(5)).await;
     cluster.servers().for_each(|node| node.restart());
     drop((lock.await.unwrap().unwrap(), ticket.await.unwrap().unwrap()));
-    assert_eq!(began.elapsed().as_secs(), 7, "servers that start together are a new deployment");
+    assert_eq!(
+        began.elapsed().as_secs(),
+        7,
+        "servers that start together are a new deployment"
+    );
     assert_ready(&redlock, true).await;
 }
 
@@ -80,7 +107,9 @@ async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
 async fn connect_tries_until_its_limit() {
     let cluster = MemoryDeployment::new(3);
     cluster.servers().for_each(|node| node.stop());
-    let builder = FifoRedlock::builder().memory(&cluster).connect_timeout(secs(3));
+    let builder = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect_timeout(secs(3));
     let error = builder.clone().connect().await.unwrap_err();
     assert!(
         matches!(&error, BuildError::Unreachable { waited, failures, .. } if *waited == secs(3) && failures.len() == 3)

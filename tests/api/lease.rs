@@ -84,7 +84,10 @@ async fn s1_a_vote_that_a_running_node_lost_no_longer_counts() {
     cluster.server(2).stop();
     let guard = redlock.lock("r", TTL).await.unwrap();
     cluster.server(0).delete("r");
-    assert_eq!(guard.verify().await.kind(), Err(ErrorKind::Lost(LeaseLost::QuorumLost)));
+    assert_eq!(
+        guard.verify().await.kind(),
+        Err(ErrorKind::Lost(LeaseLost::QuorumLost))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,9 +113,15 @@ async fn a_lease_that_is_revoked_node_by_node_names_that_cause() {
     for how in [Handoff::Now, Handoff::AfterTtl] {
         for latencies in [[0, 800, 1600], [0, 800, 800], [0, 0, 0]] {
             let cluster = MemoryDeployment::new(3);
-            let operator = patient(&cluster).node_timeout(secs(5)).connect().await.unwrap();
+            let operator = patient(&cluster)
+                .node_timeout(secs(5))
+                .connect()
+                .await
+                .unwrap();
             let guard = client(&cluster).await.lock("r", ttl).await.unwrap();
-            let id = operator.admin().inspect("r").await.unwrap().holders()[0].id().to_owned();
+            let id = operator.admin().inspect("r").await.unwrap().holders()[0]
+                .id()
+                .to_owned();
             for (node, latency) in cluster.servers().zip(latencies) {
                 node.set_latency(millis(latency));
             }
@@ -136,11 +145,23 @@ async fn s5_a_ttl_above_the_grace_is_stored_in_full_but_valid_for_one_grace_at_a
         let cluster = nodes(&[2; 3]);
         sleep(2 * GRACE).await;
         let redlock = client(&cluster).await;
-        let guard = redlock.lock("r", ttl).auto_extend(auto_extend).await.unwrap();
+        let guard = redlock
+            .lock("r", ttl)
+            .auto_extend(auto_extend)
+            .await
+            .unwrap();
         sleep(millis(100)).await;
-        assert!(cluster.servers().all(|node| node.ttl("r") > Some(ttl - secs(1))));
+        assert!(
+            cluster
+                .servers()
+                .all(|node| node.ttl("r") > Some(ttl - secs(1)))
+        );
         for _ in 0..20 {
-            assert!((GRACE / 2..GRACE).contains(&guard.remaining()), "{:?}", guard.remaining());
+            assert!(
+                (GRACE / 2..GRACE).contains(&guard.remaining()),
+                "{:?}",
+                guard.remaining()
+            );
             sleep(secs(7)).await;
         }
         // A majority could restart while the holder is cut off, so the lease must end within a
@@ -158,7 +179,11 @@ async fn a_lease_that_is_not_renewed_lasts_one_ttl_also_above_the_grace() {
     let guard = redlock.lock("r", ttl).auto_extend(false).await.unwrap();
     let start = Instant::now();
     assert_eq!(guard.lost().await, LeaseLost::Expired);
-    assert!((ttl * 49 / 50..=ttl).contains(&start.elapsed()), "{:?}", start.elapsed());
+    assert!(
+        (ttl * 49 / 50..=ttl).contains(&start.elapsed()),
+        "{:?}",
+        start.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -212,7 +237,10 @@ async fn an_extension_gives_what_was_asked_for() {
         guard.extend(GRACE).await.unwrap();
         let valid = GRACE.mul_f64(1.0 - drift) - millis(5) - start.elapsed();
         let validity = guard.remaining();
-        assert!(validity >= valid, "{drift}, {auto_extend}, {far}: {validity:?}");
+        assert!(
+            validity >= valid,
+            "{drift}, {auto_extend}, {far}: {validity:?}"
+        );
     }
 }
 
@@ -243,7 +271,10 @@ async fn l6_a_short_extension_costs_no_lease_that_is_renewed() {
     let guard = redlock.lock("r", millis(10_000)).await.unwrap();
     guard.extend(millis(100)).await.unwrap();
     let mut lost = guard.lost();
-    assert!(timeout(millis(60_000), &mut lost).await.is_err(), "it is lost");
+    assert!(
+        timeout(millis(60_000), &mut lost).await.is_err(),
+        "it is lost"
+    );
     // The future may be polled again after it has completed.
     guard.release().await.unwrap();
     assert_eq!((&mut lost).await, LeaseLost::Released);
@@ -321,8 +352,14 @@ async fn an_expired_lock_cannot_be_extended() {
     let guard = client.lock("shorts", millis(500)).auto_extend(false).await;
     let guard = guard.unwrap();
     sleep(millis(500) + Duration::from_millis(250)).await;
-    assert_eq!(guard.extend(TTL).await.kind(), Err(ErrorKind::Lost(LeaseLost::Expired)));
-    assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
+    assert_eq!(
+        guard.extend(TTL).await.kind(),
+        Err(ErrorKind::Lost(LeaseLost::Expired))
+    );
+    assert!(matches!(
+        guard.verify().await.kind(),
+        Err(ErrorKind::Lost(_))
+    ));
     assert_eq!(values(&cluster, "shorts"), [None, None, None]);
 }
 
@@ -343,7 +380,10 @@ async fn an_extension_to_zero_is_refused_and_keeps_the_lock() {
     let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
     for ttl in [Duration::ZERO, Duration::from_millis(2)] {
         let refused = guard.extend(ttl).await;
-        assert!(matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))), "{refused:?}");
+        assert!(
+            matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))),
+            "{refused:?}"
+        );
     }
     guard.verify().await.unwrap();
 }
@@ -374,7 +414,10 @@ async fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
     // Let the minority's repair finish, so that it cannot restore a key deleted below.
     sleep(millis(500)).await;
     (0..3).for_each(|node| cluster.server(node).delete("pants"));
-    assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
+    assert!(matches!(
+        guard.verify().await.kind(),
+        Err(ErrorKind::Lost(_))
+    ));
     assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
 }
 
@@ -387,9 +430,15 @@ async fn without_a_quorum_the_outcome_is_unknown_and_the_lease_lives_on() {
     cluster.server(0).stop();
     cluster.server(1).stop();
     let unknown = guard.verify().await;
-    assert!(matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })), "{unknown:?}");
+    assert!(
+        matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{unknown:?}"
+    );
     let unknown = guard.extend(ttl).await;
-    assert!(matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })), "{unknown:?}");
+    assert!(
+        matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{unknown:?}"
+    );
     assert!(guard.is_held());
     assert_eq!(guard.lost().await, LeaseLost::Expired);
 }

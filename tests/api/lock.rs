@@ -20,11 +20,23 @@ async fn l1_a_wait_timeout_of_zero_is_one_attempt() {
         let _guard = lock().await.expect("it is free");
         let start = Instant::now();
         let refused = lock().await;
-        assert!(matches!(refused.kind(), Err(ErrorKind::TimedOut { .. })), "{refused:?}");
-        assert!(start.elapsed() <= millis(3 * latency + 5), "{:?}", start.elapsed());
-        let all = redlock.lock_all(["a", "b"], TTL).wait_timeout(Duration::ZERO);
+        assert!(
+            matches!(refused.kind(), Err(ErrorKind::TimedOut { .. })),
+            "{refused:?}"
+        );
+        assert!(
+            start.elapsed() <= millis(3 * latency + 5),
+            "{:?}",
+            start.elapsed()
+        );
+        let all = redlock
+            .lock_all(["a", "b"], TTL)
+            .wait_timeout(Duration::ZERO);
         drop(all.await.expect("they are free"));
-        let permit = redlock.semaphore("s", 1).acquire(TTL).wait_timeout(Duration::ZERO);
+        let permit = redlock
+            .semaphore("s", 1)
+            .acquire(TTL)
+            .wait_timeout(Duration::ZERO);
         drop(permit.await.expect("it is free"));
     }
 }
@@ -34,23 +46,44 @@ async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_wait
     let limit = millis(150);
     let cluster = MemoryDeployment::new(3);
     let (holder, redlock) = (client(&cluster).await, client(&cluster).await);
-    let _permits = holder.semaphore("s", 1000).acquire_many(1000, TTL).await.unwrap();
+    let _permits = holder
+        .semaphore("s", 1000)
+        .acquire_many(1000, TTL)
+        .await
+        .unwrap();
     let _held = holder.lock("r", TTL).await.unwrap();
     lengthen(&cluster, millis(100));
     for kind in ["permit", "lock", "shared", "all"] {
         let start = Instant::now();
         let outcome = match kind {
-            "permit" => redlock.semaphore("s", 1000).acquire(TTL).wait_timeout(limit).await,
+            "permit" => {
+                redlock
+                    .semaphore("s", 1000)
+                    .acquire(TTL)
+                    .wait_timeout(limit)
+                    .await
+            }
             "lock" => redlock.lock("r", TTL).wait_timeout(limit).await,
             "shared" => redlock.lock("r", TTL).shared().wait_timeout(limit).await,
-            _ => redlock.lock_all(["q", "r", "t"], TTL).wait_timeout(limit).await,
+            _ => {
+                redlock
+                    .lock_all(["q", "r", "t"], TTL)
+                    .wait_timeout(limit)
+                    .await
+            }
         };
         let took = start.elapsed();
         let Err(ErrorKind::TimedOut { waited, .. }) = outcome.kind() else {
             panic!("{kind}: {outcome:?}");
         };
-        assert!(took <= limit + millis(2), "{kind}: {took:?}, and it says {waited:?}");
-        assert!(waited.abs_diff(took) <= millis(2), "{kind}: {took:?}, but it says {waited:?}");
+        assert!(
+            took <= limit + millis(2),
+            "{kind}: {took:?}, and it says {waited:?}"
+        );
+        assert!(
+            waited.abs_diff(took) <= millis(2),
+            "{kind}: {took:?}, but it says {waited:?}"
+        );
     }
 }
 
@@ -60,13 +93,19 @@ async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_wait
 async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
     for down in [false, true] {
         let cluster = nodes(&[2; 3]);
-        let builder = FifoRedlock::builder().memory(&cluster).restart_grace(secs(2));
+        let builder = FifoRedlock::builder()
+            .memory(&cluster)
+            .restart_grace(secs(2));
         let redlock = builder.connect().await.unwrap();
-        cluster.servers().for_each(|node| if down { node.stop() } else { node.pause() });
+        cluster
+            .servers()
+            .for_each(|node| if down { node.stop() } else { node.pause() });
         advance(secs(3)).await;
         let lock = tokio::spawn(redlock.lock("r", TTL).wait_timeout(TTL));
         sleep(secs(2)).await;
-        cluster.servers().for_each(|node| if down { node.restart() } else { node.resume() });
+        cluster
+            .servers()
+            .for_each(|node| if down { node.restart() } else { node.resume() });
         drop(lock.await.unwrap().expect("the nodes are back in time"));
     }
 }
@@ -112,10 +151,16 @@ async fn hung_nodes_cost_no_more_than_the_timeout() {
     let patience = millis(100);
     let start = Instant::now();
     let outcome = client.lock("r", TTL).wait_timeout(patience).await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{outcome:?}"
+    );
     assert_eq!(start.elapsed(), patience);
     let outcome = client.lock("other", TTL).wait_timeout(TTL).await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,7 +192,10 @@ async fn a_node_that_was_not_waited_for_is_no_failure() {
         panic!("a quorum is down");
     };
     let failed: Vec<_> = failures.iter().map(|failure| failure.node()).collect();
-    assert_eq!(failed, ["redis://memory-0:6379/0", "redis://memory-1:6379/0"]);
+    assert_eq!(
+        failed,
+        ["redis://memory-0:6379/0", "redis://memory-1:6379/0"]
+    );
 }
 
 /// The Python-style settings count polls, which may add up to less than a round trip.
@@ -183,7 +231,9 @@ async fn a_timeout_below_the_round_trip_aborts_no_resent_call() {
     let client = builder.fifo_retry_delay(millis(10)).connect().await;
     let client = client.expect("memory nodes");
     sleep(10 * TTL).await;
-    cluster.servers().for_each(|node| node.set_clock_forward(secs(2)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_clock_forward(secs(2)));
     let guard = client.lock("r", TTL).await.expect("free");
     guard.release().await.unwrap();
 }
@@ -221,7 +271,12 @@ async fn no_quorum_says_how_many_nodes_replied() {
         sleep(millis(50)).await;
         drop(guard);
     });
-    match one.lock("r", millis(10_000)).wait_timeout(millis(600)).await.kind() {
+    match one
+        .lock("r", millis(10_000))
+        .wait_timeout(millis(600))
+        .await
+        .kind()
+    {
         Err(ErrorKind::NoQuorum { agreed, needed, .. }) => {
             assert!(agreed < needed, "{agreed}")
         }
@@ -254,7 +309,9 @@ async fn l1_every_call_ends_even_if_its_grant_cannot_be_completed() {
 /// Sends more requests than may be in flight, with a timeout of two polls.
 #[tokio::test(start_paused = true)]
 async fn l1_none_of_a_burst_on_free_locks_is_refused() {
-    let builder = FifoRedlock::builder().memory(&nodes(&[400; 3])).fifo_retry_count(2);
+    let builder = FifoRedlock::builder()
+        .memory(&nodes(&[400; 3]))
+        .fifo_retry_count(2);
     let redlock = builder.connect().await.unwrap();
     let tries = (0..800).map(|n| redlock.try_lock(format!("t{n}"), GRACE));
     let (locks, tries) = tokio::join!(held(&redlock, 800, 30_000), try_join_all(tries));
@@ -265,8 +322,15 @@ async fn l1_none_of_a_burst_on_free_locks_is_refused() {
 async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
     let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
-    let brief = |name| client.lock(name, Duration::from_millis(500)).auto_extend(false);
-    let (released, dropped) = (brief("shorts").await.unwrap(), brief("trousers").await.unwrap());
+    let brief = |name| {
+        client
+            .lock(name, Duration::from_millis(500))
+            .auto_extend(false)
+    };
+    let (released, dropped) = (
+        brief("shorts").await.unwrap(),
+        brief("trousers").await.unwrap(),
+    );
     let shorts = other.lock("shorts", TTL).await.unwrap();
     let trousers = other.lock("trousers", TTL).await.unwrap();
     // A node that has not voted yet gets another request in the background.
@@ -278,7 +342,10 @@ async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
     drop(dropped);
     client.shutdown(TIMEOUT).await.unwrap();
 
-    assert_eq!([values(&cluster, "shorts"), values(&cluster, "trousers")], held);
+    assert_eq!(
+        [values(&cluster, "shorts"), values(&cluster, "trousers")],
+        held
+    );
     shorts.verify().await.unwrap();
     trousers.verify().await.unwrap();
 }
@@ -302,7 +369,15 @@ async fn another_clients_value_survives_our_release() {
 async fn unrelated_names_do_not_block_each_other() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
-    let names = ["a", "a__5", "a__1", "{a}:x", "{a}:redlock-fifo", "a:queue", "b"];
+    let names = [
+        "a",
+        "a__5",
+        "a__1",
+        "{a}:x",
+        "{a}:redlock-fifo",
+        "a:queue",
+        "b",
+    ];
     let mut guards = Vec::new();
     for name in names {
         let guard = client.try_lock(name, TTL).await.unwrap();
@@ -314,7 +389,10 @@ async fn unrelated_names_do_not_block_each_other() {
     for suffix in ["queue", "waiters", "seq"] {
         let derived = format!("{{a}}:redlock-fifo:{suffix}");
         let refused = client.try_lock(derived, TTL).await;
-        assert!(matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))), "{refused:?}");
+        assert!(
+            matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))),
+            "{refused:?}"
+        );
     }
 }
 
@@ -323,10 +401,19 @@ async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
     let cluster = MemoryDeployment::new(100);
     let client = with_defaults(&cluster).await;
     cluster.servers().take(49).for_each(|node| node.stop());
-    client.lock("r", TTL).await.unwrap().release().await.unwrap();
+    client
+        .lock("r", TTL)
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     cluster.server(49).stop();
     let refused = client.try_lock("r", TTL).await;
-    assert!(matches!(refused.kind(), Err(ErrorKind::NoQuorum { needed: 51, .. })), "{refused:?}");
+    assert!(
+        matches!(refused.kind(), Err(ErrorKind::NoQuorum { needed: 51, .. })),
+        "{refused:?}"
+    );
     settle().await;
     assert!(cluster.servers().all(|node| node.used().is_empty()));
 }

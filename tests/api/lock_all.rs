@@ -18,7 +18,9 @@ async fn calls_for(count: usize) -> [u64; 2] {
     let names: Vec<_> = (0..count).map(|name| format!("r{name:03}")).collect();
     // Each name becomes free a little after the previous one, so no two are acquired together.
     for (name, place) in names.iter().zip(1..) {
-        cluster.servers().for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
+        cluster
+            .servers()
+            .for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
     }
     let guard = redlock.lock_all(&names, TTL).await.unwrap();
     let waiting = cluster.server(0).calls();
@@ -31,7 +33,10 @@ async fn calls_for(count: usize) -> [u64; 2] {
 async fn the_calls_grow_linearly_with_the_names() {
     let (few, many) = (calls_for(10).await, calls_for(80).await);
     println!("calls waiting and holding: {few:?} for 10 names, {many:?} for 80");
-    assert!(many[0] <= 10 * few[0] && many[1] <= 10 * few[1], "{few:?}, then {many:?}");
+    assert!(
+        many[0] <= 10 * few[0] && many[1] <= 10 * few[1],
+        "{few:?}, then {many:?}"
+    );
 }
 
 /// The caller is polled as in a `select!` loop whose other arm takes 7 s.
@@ -87,7 +92,14 @@ async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
 async fn a_try_ends_within_a_few_round_trips_if_a_later_name_is_held() {
     let redlock = client(&nodes(&[2; 3])).await;
     let (_held, asked) = (redlock.lock("b", TTL).await.unwrap(), Instant::now());
-    assert!(redlock.lock_all(["a", "b"], TTL).try_acquire().await.unwrap().is_none());
+    assert!(
+        redlock
+            .lock_all(["a", "b"], TTL)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
     assert!(asked.elapsed() <= millis(10), "{:?}", asked.elapsed());
     assert!(redlock.try_lock("a", TTL).await.unwrap().is_some());
 }
@@ -116,7 +128,10 @@ async fn many_names_take_a_few_round_trips_after_the_first_is_free() {
     let cluster = nodes(&[10]);
     let (redlock, asked) = (client(&cluster).await, Instant::now());
     assert!(cluster.server(0).set_nx("r000", "other", millis(30)));
-    let _all = redlock.lock_all((0..500).map(|name| format!("r{name:03}")), TTL).await.unwrap();
+    let _all = redlock
+        .lock_all((0..500).map(|name| format!("r{name:03}")), TTL)
+        .await
+        .unwrap();
     assert!(asked.elapsed() <= millis(120), "{:?}", asked.elapsed());
 }
 
@@ -125,7 +140,11 @@ async fn a_guard_that_has_lost_one_name_renews_no_other() {
     let redlock = client(&nodes(&[2; 3])).await;
     let guard = redlock.lock_all(["a", "b"], TTL).await.unwrap();
     let seen = redlock.admin().inspect("a").await.unwrap();
-    redlock.admin().revoke("a", seen.holders()[0].id(), Handoff::AfterTtl).await.unwrap();
+    redlock
+        .admin()
+        .revoke("a", seen.holders()[0].id(), Handoff::AfterTtl)
+        .await
+        .unwrap();
     sleep(TTL / 2).await;
     assert!(!guard.is_held());
     guard.set_auto_extend(true);
@@ -141,7 +160,13 @@ async fn a_try_that_was_slow_does_not_keep_its_names_for_a_second_one() {
     let mut attempt = Box::pin(redlock.lock_all(["a", "b"], TTL).try_acquire());
     assert!((&mut attempt).now_or_never().is_none());
     sleep(secs(4)).await;
-    assert!(timeout(millis(10), attempt).await.unwrap().unwrap().is_none());
+    assert!(
+        timeout(millis(10), attempt)
+            .await
+            .unwrap()
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,10 +179,28 @@ async fn several_locks_are_acquired_and_released_together() {
     for name in ["a", "b"] {
         assert!(other.try_lock(name, TTL).await.unwrap().is_none());
     }
-    assert!(other.lock_all(["b", "c"], TTL).try_acquire().await.unwrap().is_none());
-    drop(other.lock("c", TTL).wait_timeout(TTL / 2).await.expect("c5: it keeps nothing"));
+    assert!(
+        other
+            .lock_all(["b", "c"], TTL)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
+    drop(
+        other
+            .lock("c", TTL)
+            .wait_timeout(TTL / 2)
+            .await
+            .expect("c5: it keeps nothing"),
+    );
     guard.release().await.unwrap();
-    let guard = other.lock_all(["a", "b"], TTL).try_acquire().await.unwrap().expect("all free");
+    let guard = other
+        .lock_all(["a", "b"], TTL)
+        .try_acquire()
+        .await
+        .unwrap()
+        .expect("all free");
     assert!(guard.fencing_token() > before, "s2");
     guard.extend(TTL).await.unwrap();
     assert!(guard.is_held() && guard.remaining() > TTL / 2);
@@ -166,7 +209,10 @@ async fn several_locks_are_acquired_and_released_together() {
 #[tokio::test(start_paused = true)]
 async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_no_later_one() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (crate::rig::client(&cluster).await, crate::rig::client(&cluster).await);
+    let (client, other) = (
+        crate::rig::client(&cluster).await,
+        crate::rig::client(&cluster).await,
+    );
     let held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(client.lock_all(["a", "b", "c"], TTL));
     settle().await;
@@ -205,8 +251,18 @@ async fn c5_a_caller_that_gives_up_on_several_locks_leaves_none_behind() {
     let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let held = other.lock("b", TTL).await.unwrap();
-    let all = client.lock_all(["a", "b", "c"], TTL).wait_timeout(millis(300)).await;
-    assert!(matches!(all.kind(), Err(ErrorKind::TimedOut { .. })), "{all:?}");
-    let free = other.lock_all(["a", "c"], TTL).wait_timeout(TTL / 2).await.unwrap();
+    let all = client
+        .lock_all(["a", "b", "c"], TTL)
+        .wait_timeout(millis(300))
+        .await;
+    assert!(
+        matches!(all.kind(), Err(ErrorKind::TimedOut { .. })),
+        "{all:?}"
+    );
+    let free = other
+        .lock_all(["a", "c"], TTL)
+        .wait_timeout(TTL / 2)
+        .await
+        .unwrap();
     drop((held, free));
 }

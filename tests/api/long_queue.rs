@@ -10,7 +10,12 @@ use crate::rig::{TTL, dies, millis, nodes, patient, secs, unbounded};
 
 async fn line_up(redlock: &FifoRedlock, waiters: usize, ttl: Duration) -> Vec<Ticket> {
     let tickets = (0..waiters).map(|_| tokio::spawn(redlock.lock("r", ttl).enqueue()));
-    try_join_all(tickets).await.unwrap().into_iter().map(Result::unwrap).collect()
+    try_join_all(tickets)
+        .await
+        .unwrap()
+        .into_iter()
+        .map(Result::unwrap)
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -18,9 +23,12 @@ async fn l6_f1_thousands_of_short_requests_are_served_in_order_beside_another_le
     let redlock = unbounded(&nodes(&[10])).await;
     let other = redlock.lock("other", millis(200)).await.unwrap();
     let holder = redlock.lock("r", millis(200)).await.unwrap();
-    let turns = line_up(&redlock, 3000, millis(200)).await.into_iter().map(|mut ticket| {
-        tokio::spawn(async move { ticket.acquire().await.unwrap().fencing_token() })
-    });
+    let turns = line_up(&redlock, 3000, millis(200))
+        .await
+        .into_iter()
+        .map(|mut ticket| {
+            tokio::spawn(async move { ticket.acquire().await.unwrap().fencing_token() })
+        });
     let turns: Vec<_> = turns.collect();
     sleep(secs(1)).await;
     holder.release().await.unwrap();
@@ -32,7 +40,9 @@ async fn l6_f1_thousands_of_short_requests_are_served_in_order_beside_another_le
 async fn l1_a_crowd_on_one_name_delays_neither_a_release_nor_another_name() {
     let redlock = unbounded(&nodes(&[10])).await;
     let holder = redlock.lock("r", TTL).await.unwrap();
-    let _crowd: Vec<_> = (0..5000).map(|_| tokio::spawn(redlock.lock("r", TTL))).collect();
+    let _crowd: Vec<_> = (0..5000)
+        .map(|_| tokio::spawn(redlock.lock("r", TTL)))
+        .collect();
     sleep(millis(1)).await;
     let asked = Instant::now();
     let (free, released) = tokio::join!(redlock.try_lock("other", TTL), holder.release());

@@ -8,7 +8,9 @@ use std::{
 };
 
 fn path(relative: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(relative)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .join(relative)
 }
 
 fn read(relative: &str) -> String {
@@ -26,39 +28,64 @@ fn files(folder: &str, extension: &str) -> Vec<(String, String)> {
 }
 
 fn pages() -> impl Iterator<Item = (String, String)> {
-    files("src/docs", ".md").into_iter().filter(|(name, _)| name != "links")
+    files("src/docs", ".md")
+        .into_iter()
+        .filter(|(name, _)| name != "links")
 }
 
 /// The label and target of each `[label]: target` line.
 fn definitions(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "))
+    text.lines()
+        .filter_map(|line| line.strip_prefix('[')?.split_once("]: "))
 }
 
 /// Everything between `open` and `close`, outside of code blocks.
 fn enclosed<'a>(text: &'a str, open: &'a str, close: char) -> impl Iterator<Item = &'a str> {
-    let rests = text.split("```").step_by(2).flat_map(move |prose| prose.split(open).skip(1));
+    let rests = text
+        .split("```")
+        .step_by(2)
+        .flat_map(move |prose| prose.split(open).skip(1));
     rests.filter_map(move |rest| rest.split(close).next())
 }
 
 fn has_heading(text: &str, anchor: &str) -> bool {
-    let headings = text.lines().filter_map(|line| line.strip_prefix('#')?.split_once(' '));
-    headings.map(|(_, heading)| heading.to_lowercase().replace(' ', "-")).any(|heading| {
-        heading.replace(|it: char| !it.is_alphanumeric() && !"-_".contains(it), "") == anchor
-    })
+    let headings = text
+        .lines()
+        .filter_map(|line| line.strip_prefix('#')?.split_once(' '));
+    headings
+        .map(|(_, heading)| heading.to_lowercase().replace(' ', "-"))
+        .any(|heading| {
+            heading.replace(|it: char| !it.is_alphanumeric() && !"-_".contains(it), "") == anchor
+        })
 }
 
 #[test]
 fn every_link_resolves_in_the_repository() {
-    let others = ["README.md", ".github/CONTRIBUTING.md", ".github/SECURITY.md"].map(String::from);
-    for page in pages().map(|(name, _)| format!("src/docs/{name}.md")).chain(others) {
+    let others = [
+        "README.md",
+        ".github/CONTRIBUTING.md",
+        ".github/SECURITY.md",
+    ]
+    .map(String::from);
+    for page in pages()
+        .map(|(name, _)| format!("src/docs/{name}.md"))
+        .chain(others)
+    {
         let text = read(&page);
         for label in enclosed(&text, "][", ']') {
-            assert!(definitions(&text).any(|(it, _)| it == label), "{page} must define [{label}]");
+            assert!(
+                definitions(&text).any(|(it, _)| it == label),
+                "{page} must define [{label}]"
+            );
         }
         let targets = enclosed(&text, "](", ')').chain(definitions(&text).map(|(_, it)| it));
         for target in targets.filter(|target| !target.starts_with("https://")) {
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
-            let file = if file.is_empty() { path(&page) } else { path(&page).with_file_name(file) };
+            let file = if file.is_empty() {
+                path(&page)
+            } else {
+                path(&page).with_file_name(file)
+            };
             assert!(file.exists(), "{page}: {target} is not a file");
             let found =
                 anchor.is_empty() || has_heading(&fs::read_to_string(file).unwrap(), anchor);
@@ -79,10 +106,18 @@ fn rustdoc_has_a_replacement_for_every_link_to_a_file() {
         needed.extend(local.map(|(label, _)| label.to_owned()));
     }
     let links = read("src/docs/links.md");
-    let defined = definitions(&links).map(|(label, _)| label.to_owned()).collect();
+    let defined = definitions(&links)
+        .map(|(label, _)| label.to_owned())
+        .collect();
     let odd: Vec<_> = needed.symmetric_difference(&defined).collect();
-    assert!(odd.is_empty(), "missing or unused in src/docs/links.md: {odd:?}");
-    assert_eq!(read("src/lib.rs").matches("\"docs/links.md\"").count(), pages().count());
+    assert!(
+        odd.is_empty(),
+        "missing or unused in src/docs/links.md: {odd:?}"
+    );
+    assert_eq!(
+        read("src/lib.rs").matches("\"docs/links.md\"").count(),
+        pages().count()
+    );
 }
 
 #[test]
@@ -90,9 +125,17 @@ fn code_blocks_name_their_language_and_hide_nothing() {
     for (name, text) in pages() {
         for block in text.split("```").skip(1).step_by(2) {
             let language = block.split([',', '\n']).next().unwrap();
-            assert!(!["", "no_run", "ignore"].contains(&language), "{name}: no language:\n{block}");
-            let hides = block.lines().any(|line| line.split_whitespace().next() == Some("#"));
-            assert!(language != "rust" || !hides, "{name}: hidden lines:\n{block}");
+            assert!(
+                !["", "no_run", "ignore"].contains(&language),
+                "{name}: no language:\n{block}"
+            );
+            let hides = block
+                .lines()
+                .any(|line| line.split_whitespace().next() == Some("#"));
+            assert!(
+                language != "rust" || !hides,
+                "{name}: hidden lines:\n{block}"
+            );
         }
     }
 }
@@ -111,22 +154,45 @@ fn each_recipe_shows_the_start_of_its_program() {
     let page = read("src/docs/recipes.md");
     let mut programs = 0;
     for (name, text) in files("examples/recipes", ".rs") {
-        let Some((start, _)) = text.split_once("pub(crate) async fn demo") else { continue };
+        let Some((start, _)) = text.split_once("pub(crate) async fn demo") else {
+            continue;
+        };
         if name == "readme" {
             continue;
         }
         // Leave out the comments on the module and on `demo`.
-        let code = start.split_once("\n\n").unwrap().1.rsplit_once("\n\n").unwrap().0;
-        assert!(page.contains(&format!("```rust\n{code}\n```")), "recipes.md should show:\n{code}");
-        assert!(page.contains(&format!("--example recipes -- {name}`")), "no command for {name}");
+        let code = start
+            .split_once("\n\n")
+            .unwrap()
+            .1
+            .rsplit_once("\n\n")
+            .unwrap()
+            .0;
+        assert!(
+            page.contains(&format!("```rust\n{code}\n```")),
+            "recipes.md should show:\n{code}"
+        );
+        assert!(
+            page.contains(&format!("--example recipes -- {name}`")),
+            "no command for {name}"
+        );
         programs += 1;
     }
-    assert_eq!(page.matches("```rust").count(), programs, "a recipe has no program");
+    assert_eq!(
+        page.matches("```rust").count(),
+        programs,
+        "a recipe has no program"
+    );
 }
 
 #[test]
 fn the_readme_shows_the_handler_of_its_program() {
     let readme = read("README.md");
-    let (handler, _) = readme.split_once("```rs\n").unwrap().1.split_once("```").unwrap();
+    let (handler, _) = readme
+        .split_once("```rs\n")
+        .unwrap()
+        .1
+        .split_once("```")
+        .unwrap();
     assert!(read("examples/recipes/readme.rs").contains(handler));
 }

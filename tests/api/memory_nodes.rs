@@ -14,7 +14,13 @@ const TTL: Duration = Duration::from_secs(10);
 async fn a_client_needs_a_quorum_to_begin_with() {
     let cluster = MemoryDeployment::new(3);
     cluster.server(0).stop();
-    assert!(FifoRedlock::builder().memory(&cluster).connect().await.is_ok());
+    assert!(
+        FifoRedlock::builder()
+            .memory(&cluster)
+            .connect()
+            .await
+            .is_ok()
+    );
     cluster.server(1).stop();
     let refused = FifoRedlock::builder().memory(&cluster).connect().await;
     let Err(BuildError::Unreachable { failures, .. }) = refused else {
@@ -44,9 +50,16 @@ async fn a_restart_fails_the_calls_in_flight() {
 async fn a_replicated_deployment_grants_its_first_lock_at_once() {
     for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
         let memory = MemoryDeployment::replicated(topology);
-        let redlock = FifoRedlock::builder().memory(&memory).connect().await.unwrap();
+        let redlock = FifoRedlock::builder()
+            .memory(&memory)
+            .connect()
+            .await
+            .unwrap();
 
-        let guard = redlock.lock("r", TTL).wait_timeout(Duration::from_secs(1)).await;
+        let guard = redlock
+            .lock("r", TTL)
+            .wait_timeout(Duration::from_secs(1))
+            .await;
         assert!(guard.is_ok(), "{topology:?}: {guard:?}");
     }
 }

@@ -16,10 +16,21 @@ const MODES: [&str; 3] = ["exclusive", "shared", "permits"];
 
 #[test]
 fn the_page_shows_the_recorder_of_the_example_and_explains_every_alert() {
-    let shown = PAGE.split("```").nth(1).unwrap().split_once("\n\n").unwrap().1;
-    assert!(include_str!("../../examples/monitoring/main.rs").contains(shown), "{shown}");
+    let shown = PAGE
+        .split("```")
+        .nth(1)
+        .unwrap()
+        .split_once("\n\n")
+        .unwrap()
+        .1;
+    assert!(
+        include_str!("../../examples/monitoring/main.rs").contains(shown),
+        "{shown}"
+    );
     let rules = include_str!("../../examples/monitoring/alerts.yml").lines();
-    let alerts: Vec<_> = rules.filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
+    let alerts: Vec<_> = rules
+        .filter_map(|line| line.trim().strip_prefix("- alert: "))
+        .collect();
     let rows = PAGE.lines().filter(|line| line.starts_with("| `Lock"));
     assert_eq!(rows.map(|row| code(row)[0]).collect::<Vec<_>>(), alerts);
 }
@@ -27,8 +38,13 @@ fn the_page_shows_the_recorder_of_the_example_and_explains_every_alert() {
 #[test]
 fn the_page_lists_every_metric_of_the_source_and_no_other() {
     let source = include_str!("../../src/telemetry/meter.rs");
-    let names = source.split('"').filter(|text| text.starts_with("redlock_fifo_"));
-    assert_eq!(names.collect::<BTreeSet<_>>(), listed().into_keys().collect());
+    let names = source
+        .split('"')
+        .filter(|text| text.starts_with("redlock_fifo_"));
+    assert_eq!(
+        names.collect::<BTreeSet<_>>(),
+        listed().into_keys().collect()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -42,7 +58,10 @@ async fn waiting_and_holding_are_measured() {
     let gone = timeout(Duration::from_secs(1), redlock.lock("a", TTL)).await;
     assert!(gone.is_err());
     assert_eq!(
-        (ledger.sum("waiters{mode=exclusive}"), ledger.sum("holders{mode=exclusive}")),
+        (
+            ledger.sum("waiters{mode=exclusive}"),
+            ledger.sum("holders{mode=exclusive}")
+        ),
         (1.0, 1.0)
     );
     sleep(Duration::from_secs(9)).await;
@@ -50,19 +69,37 @@ async fn waiting_and_holding_are_measured() {
     drop(next.acquire().await.unwrap());
     redlock.shutdown(TIMEOUT).await.unwrap();
 
-    assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=acquired}"), [0.0, 10.0]);
-    assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=left}"), [1.0]);
-    assert_eq!(ledger.values("hold_seconds{mode=exclusive,end=released}"), [10.0, 0.0]);
+    assert_eq!(
+        ledger.values("wait_seconds{mode=exclusive,end=acquired}"),
+        [0.0, 10.0]
+    );
+    assert_eq!(
+        ledger.values("wait_seconds{mode=exclusive,end=left}"),
+        [1.0]
+    );
+    assert_eq!(
+        ledger.values("hold_seconds{mode=exclusive,end=released}"),
+        [10.0, 0.0]
+    );
     assert_eq!(ledger.values("waiters_ahead{mode=exclusive}"), [0.0, 1.0]);
     assert_eq!(ledger.sum("handoffs_total{mode=exclusive}"), 1.0);
     assert_eq!(
-        (ledger.sum("waiters{mode=exclusive}"), ledger.sum("holders{mode=exclusive}")),
+        (
+            ledger.sum("waiters{mode=exclusive}"),
+            ledger.sum("holders{mode=exclusive}")
+        ),
         (0.0, 0.0)
     );
     let margins = ledger.values("renewal_margin_ratio{mode=exclusive}");
-    assert_eq!(ledger.sum("renewals_total{mode=exclusive}"), margins.len() as f64);
+    assert_eq!(
+        ledger.sum("renewals_total{mode=exclusive}"),
+        margins.len() as f64
+    );
     assert_eq!(margins.len(), 3, "every third of the ttl: {margins:?}");
-    assert!(margins.iter().all(|margin| (0.64..0.7).contains(margin)), "{margins:?}");
+    assert!(
+        margins.iter().all(|margin| (0.64..0.7).contains(margin)),
+        "{margins:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,13 +117,24 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
         };
         let assert_one = |name: &str, other: &str| {
             let sums = MODES.map(|it| ledger.sum(&format!("{name}{{mode={it}{other}}}")));
-            assert_eq!(sums, MODES.map(|it| f64::from(it == mode)), "{name} of {mode}");
+            assert_eq!(
+                sums,
+                MODES.map(|it| f64::from(it == mode)),
+                "{name} of {mode}"
+            );
         };
         // A reader does not wait for another reader.
-        let first = if mode == "shared" { redlock.lock("a", TTL) } else { request() };
+        let first = if mode == "shared" {
+            redlock.lock("a", TTL)
+        } else {
+            request()
+        };
         let first = first.await.unwrap();
         let mut next = request().max_hold(3 * TTL).enqueue().await.unwrap();
-        request().wait_timeout(Duration::from_secs(1)).await.unwrap_err();
+        request()
+            .wait_timeout(Duration::from_secs(1))
+            .await
+            .unwrap_err();
         assert_one("refusals_total", ",reason=timed_out");
         assert_one("waiters", "");
 
@@ -100,7 +148,12 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
         assert_one("bare_quorum_holders", "");
         held.lost().await;
         assert_one("leases_lost_total", ",cause=max_hold");
-        assert_eq!(ledger.values(&format!("hold_seconds{{mode={mode},end=lost}}")).len(), 1);
+        assert_eq!(
+            ledger
+                .values(&format!("hold_seconds{{mode={mode},end=lost}}"))
+                .len(),
+            1
+        );
     }
 }
 
@@ -111,8 +164,9 @@ async fn counters_are_exported_as_zero_before_their_first_event() {
     let recorded = Recorded(ledger.clone());
     let _recorder = set_default_local_recorder(&recorded);
     let _redlock = FifoRedlock::in_memory(3);
-    let rows =
-        PAGE.lines().filter(|line| line.contains("| counter |") || line.contains("| gauge |"));
+    let rows = PAGE
+        .lines()
+        .filter(|line| line.contains("| counter |") || line.contains("| gauge |"));
     for row in rows.filter(|row| !row.contains("`node`")) {
         let codes = code(row);
         let name = codes[0].strip_prefix("redlock_fifo_").unwrap();
@@ -127,7 +181,10 @@ async fn counters_are_exported_as_zero_before_their_first_event() {
             }
         }
     }
-    assert_eq!(ledger.described(), listed().into_keys().map(str::to_owned).collect());
+    assert_eq!(
+        ledger.described(),
+        listed().into_keys().map(str::to_owned).collect()
+    );
 }
 
 /// An alert on a series that does not exist never fires.
@@ -154,19 +211,30 @@ async fn alerts_and_dashboard_name_what_is_exported() {
     let dashboard = include_str!("../../examples/monitoring/dashboard.json");
     let named = |text: &'static str| {
         let names = text.split(|it: char| !(it.is_alphanumeric() || it == '_'));
-        names.filter(|name| name.starts_with("redlock_fifo_")).collect::<BTreeSet<_>>()
+        names
+            .filter(|name| name.starts_with("redlock_fifo_"))
+            .collect::<BTreeSet<_>>()
     };
     let all: BTreeSet<_> = named(rules).union(&named(dashboard)).copied().collect();
     let starts = |name: &&str| {
-        exported
-            .lines()
-            .any(|line| line.strip_prefix(*name).is_some_and(|it| it.starts_with(['{', ' '])))
+        exported.lines().any(|line| {
+            line.strip_prefix(*name)
+                .is_some_and(|it| it.starts_with(['{', ' ']))
+        })
     };
     // Memory nodes have no connections and no replicas.
-    let of_servers = ["redlock_fifo_node_connections", "redlock_fifo_failovers_total"];
-    let missing = all.iter().filter(|name| !starts(name) && !of_servers.contains(*name));
+    let of_servers = [
+        "redlock_fifo_node_connections",
+        "redlock_fifo_failovers_total",
+    ];
+    let missing = all
+        .iter()
+        .filter(|name| !starts(name) && !of_servers.contains(*name));
     let missing: Vec<_> = missing.collect();
-    assert!(missing.is_empty() && all.len() > 10, "{missing:?} of {all:?}\n{exported}");
+    assert!(
+        missing.is_empty() && all.len() > 10,
+        "{missing:?} of {all:?}\n{exported}"
+    );
     assert!(exported.contains("le=\"0.33\""), "{exported}");
 }
 
@@ -182,27 +250,46 @@ async fn what_goes_wrong_is_counted() {
     cluster.server(0).stop();
     cluster.server(1).pause();
     assert_eq!(expired.lost().await, LeaseLost::Expired);
-    assert_eq!(ledger.sum("leases_lost_total{mode=exclusive,cause=expired}"), 1.0);
-    assert_eq!(ledger.values("hold_seconds{mode=exclusive,end=lost}").len(), 1);
+    assert_eq!(
+        ledger.sum("leases_lost_total{mode=exclusive,cause=expired}"),
+        1.0
+    );
+    assert_eq!(
+        ledger.values("hold_seconds{mode=exclusive,end=lost}").len(),
+        1
+    );
     redlock.lock("a", TTL).await.unwrap_err();
-    assert_eq!(ledger.sum("refusals_total{mode=exclusive,reason=no_quorum}"), 1.0);
+    assert_eq!(
+        ledger.sum("refusals_total{mode=exclusive,reason=no_quorum}"),
+        1.0
+    );
     assert!(ledger.sum("node_errors_total{node=redis://memory-1:6379/0,error=timed_out}") > 1.0);
     cluster.server(1).resume();
 
     let hangs = redlock.lock("b", TTL).max_hold(Duration::from_secs(1));
     assert_eq!(hangs.await.unwrap().lost().await, LeaseLost::MaxHold);
-    assert_eq!(ledger.sum("leases_lost_total{mode=exclusive,cause=max_hold}"), 1.0);
+    assert_eq!(
+        ledger.sum("leases_lost_total{mode=exclusive,cause=max_hold}"),
+        1.0
+    );
 
     let held = redlock.lock("c", TTL).await.unwrap();
     let forgotten = redlock.lock("c", TTL).enqueue().await.unwrap();
     drop(held);
     sleep(Duration::from_secs(6)).await;
     assert_eq!(ledger.sum("unpolled_grants_total{mode=exclusive}"), 1.0);
-    assert_eq!(ledger.sum("waiters{mode=exclusive}"), 1.0, "it keeps its number");
+    assert_eq!(
+        ledger.sum("waiters{mode=exclusive}"),
+        1.0,
+        "it keeps its number"
+    );
     drop((expired, forgotten));
     redlock.shutdown(TIMEOUT).await.unwrap();
     assert_eq!(
-        (ledger.sum("waiters{mode=exclusive}"), ledger.sum("holders{mode=exclusive}")),
+        (
+            ledger.sum("waiters{mode=exclusive}"),
+            ledger.sum("holders{mode=exclusive}")
+        ),
         (0.0, 0.0)
     );
 }
@@ -215,7 +302,11 @@ async fn split_votes_are_counted() {
     let cluster = MemoryDeployment::new(2);
     let client = async || with_defaults(&cluster).await;
     let (one, two) = (client().await, client().await);
-    let slow = |place, millis| cluster.server(place).set_latency(Duration::from_millis(millis));
+    let slow = |place, millis| {
+        cluster
+            .server(place)
+            .set_latency(Duration::from_millis(millis))
+    };
     // Each client reaches a different node first.
     let first = tokio::spawn({
         slow(0, 2);
@@ -229,5 +320,10 @@ async fn split_votes_are_counted() {
     let served = async |lock: tokio::task::JoinHandle<_>| drop(lock.await.unwrap());
     tokio::join!(served(first), served(second));
     assert!(ledger.sum("split_votes_total{mode=exclusive}") >= 1.0);
-    assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=acquired}").len(), 2);
+    assert_eq!(
+        ledger
+            .values("wait_seconds{mode=exclusive,end=acquired}")
+            .len(),
+        2
+    );
 }

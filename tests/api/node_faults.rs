@@ -69,7 +69,11 @@ async fn l5_a_holder_takes_a_dead_requests_vote_as_soon_as_it_expires() {
         cluster.server(0).set_nx("r", "dead", millis(left));
         let _guard = redlock.lock("r", TTL).await.unwrap();
         sleep(millis(left + 12)).await;
-        assert_eq!(cluster.server(0).get("r"), cluster.server(1).get("r"), "{left} ms");
+        assert_eq!(
+            cluster.server(0).get("r"),
+            cluster.server(1).get("r"),
+            "{left} ms"
+        );
     }
 }
 
@@ -134,24 +138,38 @@ async fn l1_requests_without_a_quorum_of_replies_fail_a_wave_at_a_time() {
         let start = Instant::now();
         let lock = |index| redlock.lock(format!("r{index}"), TTL).try_acquire();
         for outcome in join_all((0..count).map(lock)).await {
-            assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+            assert!(
+                matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+                "{outcome:?}"
+            );
         }
         let took = start.elapsed();
-        assert!(took < millis(500) * waves(count) + millis(100), "{count} requests: {took:?}");
+        assert!(
+            took < millis(500) * waves(count) + millis(100),
+            "{count} requests: {took:?}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_burst_retries_a_node_that_was_silent_when_the_burst_began() {
     // Nodes 0 and 1 hang in turn, each from one of these times to the next.
-    for times in [&[0, 600, 1200][..], &[0, 550, 900], &[0, 600, 1200, 1900, 3000]] {
+    for times in [
+        &[0, 600, 1200][..],
+        &[0, 550, 900],
+        &[0, 600, 1200, 1900, 3000],
+    ] {
         let cluster = nodes(&[200, 200, 2]);
         let (redlock, start) = (with_defaults(&cluster).await, Instant::now());
         let faults = async {
             for (step, time) in times.iter().enumerate() {
                 sleep_until(start + millis(*time)).await;
                 let node = cluster.server(step / 2 % 2);
-                if step % 2 == 0 { node.pause() } else { node.resume() }
+                if step % 2 == 0 {
+                    node.pause()
+                } else {
+                    node.resume()
+                }
             }
         };
         tokio::join!(faults, held(&redlock, 600, 30_000));
@@ -184,7 +202,13 @@ async fn l4_a_node_that_votes_and_stops_does_not_hold_the_token_up() {
     let lock = tokio::spawn(redlock.lock("r", GRACE));
     sleep(millis(100)).await;
     cluster.server(0).stop();
-    drop(timeout(millis(600), lock).await.expect("two nodes are free").unwrap().unwrap());
+    drop(
+        timeout(millis(600), lock)
+            .await
+            .expect("two nodes are free")
+            .unwrap()
+            .unwrap(),
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,12 +55,16 @@ async fn s2_one_token_serves_names_in_different_partitions() {
 #[tokio::test(start_paused = true)]
 async fn l7_calls_for_names_in_different_partitions_do_not_deadlock() {
     let cluster = MemoryDeployment::new(NODES);
-    cluster.servers().for_each(|node| node.set_latency(Duration::from_millis(1)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_latency(Duration::from_millis(1)));
     let contend = async |index: usize| {
         let client = connect(&cluster).await;
         for _ in 0..10 {
-            let _guard =
-                client.lock_all([NAMES[index], NAMES[(index + 1) % 3]], TTL).await.unwrap();
+            let _guard = client
+                .lock_all([NAMES[index], NAMES[(index + 1) % 3]], TTL)
+                .await
+                .unwrap();
             sleep(SECOND / 10).await;
         }
         client.shutdown(TTL).await.unwrap();
@@ -76,7 +80,12 @@ async fn a_guard_for_several_partitions_is_lost_with_any_of_its_names() {
     for name in NAMES {
         let all = client.lock_all(NAMES, TTL).await.unwrap();
         let found = admin.inspect(name).await.unwrap();
-        assert!(admin.revoke(name, found.holders()[0].id(), Handoff::Now).await.unwrap());
+        assert!(
+            admin
+                .revoke(name, found.holders()[0].id(), Handoff::Now)
+                .await
+                .unwrap()
+        );
         assert_eq!(soon("the loss", all.lost()).await, LeaseLost::Revoked);
     }
 }
@@ -87,10 +96,23 @@ async fn permits_are_counted_and_listed_in_every_partition() {
     let (client, other) = (connect(&cluster).await, connect(&cluster).await);
     let mut guards = Vec::new();
     for name in NAMES {
-        guards.push(client.semaphore(name, 3).acquire_many(2, TTL).await.unwrap());
+        guards.push(
+            client
+                .semaphore(name, 3)
+                .acquire_many(2, TTL)
+                .await
+                .unwrap(),
+        );
         let semaphore = other.semaphore(name, 3);
         assert_eq!(semaphore.available().await.unwrap(), 1);
-        assert!(semaphore.acquire_many(2, TTL).try_acquire().await.unwrap().is_none());
+        assert!(
+            semaphore
+                .acquire_many(2, TTL)
+                .try_acquire()
+                .await
+                .unwrap()
+                .is_none()
+        );
     }
     let operator = connect(&cluster).await;
     let mut names = NAMES;
@@ -102,14 +124,24 @@ async fn permits_are_counted_and_listed_in_every_partition() {
 async fn health_needs_a_quorum_in_each_open_partition() {
     let cluster = MemoryDeployment::new(NODES);
     let client = connect(&cluster).await;
-    client.lock_all(NAMES, TTL).await.unwrap().release().await.unwrap();
+    client
+        .lock_all(NAMES, TTL)
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     for (stopped, is_ready) in [(1, true), (2, false)] {
         cluster.server(stopped).stop();
         sleep(SECOND).await;
         let health = client.health();
         assert_eq!(health.is_ready(), is_ready, "{health}");
         assert_eq!(
-            health.nodes().iter().filter(|node| node.problem().is_some()).count(),
+            health
+                .nodes()
+                .iter()
+                .filter(|node| node.problem().is_some())
+                .count(),
             stopped * 3
         );
     }
@@ -147,22 +179,37 @@ async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_partitions() {
     let client = connect(&MemoryDeployment::new(NODES)).await;
     let mut held = [NAMES[0], NAMES[1]];
     held.sort_unstable();
-    let guards =
-        [client.lock(held[0], TTL).await.unwrap(), client.lock(held[1], TTL).await.unwrap()];
+    let guards = [
+        client.lock(held[0], TTL).await.unwrap(),
+        client.lock(held[1], TTL).await.unwrap(),
+    ];
     let mut ticket = client.lock(NAMES[1], TTL).enqueue().await.unwrap();
     assert_eq!(client.shutdown(SECOND).await.unwrap_err().names(), held);
-    assert_eq!(*ticket.acquire().await.unwrap_err().kind(), ErrorKind::ShutDown);
+    assert_eq!(
+        *ticket.acquire().await.unwrap_err().kind(),
+        ErrorKind::ShutDown
+    );
     for guard in &guards {
         assert_eq!(guard.lost().await, LeaseLost::ShutDown);
     }
-    assert_eq!(*client.lock(NAMES[2], TTL).await.unwrap_err().kind(), ErrorKind::ShutDown);
+    assert_eq!(
+        *client.lock(NAMES[2], TTL).await.unwrap_err().kind(),
+        ErrorKind::ShutDown
+    );
     assert!(!client.health().is_ready());
 }
 
 async fn connect(cluster: &MemoryDeployment) -> FifoRedlock {
-    FifoRedlock::builder().memory(cluster).partitions(3).connect().await.unwrap()
+    FifoRedlock::builder()
+        .memory(cluster)
+        .partitions(3)
+        .connect()
+        .await
+        .unwrap()
 }
 
 fn assert_no_residue(cluster: &MemoryDeployment) {
-    cluster.servers().for_each(|node| assert_eq!(node.used(), [""; 0]));
+    cluster
+        .servers()
+        .for_each(|node| assert_eq!(node.used(), [""; 0]));
 }

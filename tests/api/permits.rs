@@ -22,7 +22,9 @@ async fn a_hundred_permits_are_mostly_in_use() {
     let (hold, duration) = (millis(30), millis(700));
     let mut figures = Vec::new();
     for count in [1, 3] {
-        let vendor = client(&nodes(&vec![4; count])).await.semaphore("vendor", 100);
+        let vendor = client(&nodes(&vec![4; count]))
+            .await
+            .semaphore("vendor", 100);
         let end = Instant::now() + duration;
         let worker = |vendor: Semaphore| async move {
             let mut inside = Duration::ZERO;
@@ -43,13 +45,23 @@ async fn a_hundred_permits_are_mostly_in_use() {
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_thousand_callers_get_a_thousand_permits_within_a_second() {
-    let vendor = with_defaults(&nodes(&[10; 3])).await.semaphore("vendor", 1000);
+    let vendor = with_defaults(&nodes(&[10; 3]))
+        .await
+        .semaphore("vendor", 1000);
     let start = Instant::now();
     let permits = join_all((0..1000).map(|_| vendor.acquire(TTL))).await;
-    let refused: Vec<_> = permits.iter().filter_map(|permit| permit.as_ref().err()).collect();
+    let refused: Vec<_> = permits
+        .iter()
+        .filter_map(|permit| permit.as_ref().err())
+        .collect();
     let took = start.elapsed();
     println!("1,000 permits took {took:?}");
-    assert!(refused.is_empty(), "{} refused in {took:?}: {}", refused.len(), refused[0]);
+    assert!(
+        refused.is_empty(),
+        "{} refused in {took:?}: {}",
+        refused.len(),
+        refused[0]
+    );
     assert!(took <= secs(1), "{took:?}");
 }
 
@@ -59,7 +71,9 @@ async fn simultaneous_tries_all_get_a_free_permit() {
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
     let (mut rng, mut tries) = (fastrand::Rng::with_seed(1), JoinSet::new());
     for client in clients.iter().cycle().take(50) {
-        cluster.servers().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
+        cluster
+            .servers()
+            .for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
         tries.spawn(client.semaphore("vendor", 100).acquire(TTL).try_acquire());
         settle().await;
     }
@@ -72,8 +86,11 @@ async fn available_is_exact_right_after_an_acquisition_and_a_release() {
     let cluster = MemoryDeployment::new(3);
     let vendor = with_defaults(&cluster).await.semaphore("vendor", 5);
     let mut rng = fastrand::Rng::with_seed(1);
-    let mut vary =
-        || cluster.servers().for_each(|node| node.set_latency(2 * millis(rng.u64(0..10))));
+    let mut vary = || {
+        cluster
+            .servers()
+            .for_each(|node| node.set_latency(2 * millis(rng.u64(0..10))))
+    };
     for round in 0..150 {
         vary();
         let permit = vendor.acquire(TTL).await.unwrap();
@@ -90,13 +107,20 @@ async fn available_is_exact_right_after_an_acquisition_and_a_release() {
 async fn inspect_lists_the_holders_and_waiters_of_a_semaphore() {
     let redlock = client(&nodes(&[1; 3])).await;
     let vendor = redlock.semaphore("vendor", 4);
-    let _held = [vendor.acquire(TTL).await.unwrap(), vendor.acquire_many(3, TTL).await.unwrap()];
+    let _held = [
+        vendor.acquire(TTL).await.unwrap(),
+        vendor.acquire_many(3, TTL).await.unwrap(),
+    ];
     let mut tickets = Vec::new();
     for permits in [2, 1, 4] {
         tickets.push(vendor.acquire_many(permits, TTL).enqueue().await.unwrap());
     }
     assert!(tickets.iter().map(Ticket::position).eq(0..3));
-    assert!(tickets.iter_mut().all(|ticket| ticket.acquire().now_or_never().is_none()));
+    assert!(
+        tickets
+            .iter_mut()
+            .all(|ticket| ticket.acquire().now_or_never().is_none())
+    );
     let seen = redlock.admin().inspect("vendor").await.unwrap();
     let modes: Vec<_> = seen.holders().iter().map(RequestInfo::mode).collect();
     let is_listed = |wanted| {
@@ -120,7 +144,11 @@ async fn l7_two_jobs_that_each_need_three_of_four_permits_both_run() {
     };
     let start = Instant::now();
     tokio::join!(job(), job());
-    assert!((millis(200)..millis(400)).contains(&start.elapsed()), "{:?}", start.elapsed());
+    assert!(
+        (millis(200)..millis(400)).contains(&start.elapsed()),
+        "{:?}",
+        start.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +167,11 @@ async fn f7_a_large_request_is_not_starved_by_small_ones() {
     }
     sleep(millis(500)).await;
     let large = client(&cluster).await.semaphore("vendor", 4);
-    let _all = large.acquire_many(4, TTL).wait_timeout(millis(300)).await.unwrap();
+    let _all = large
+        .acquire_many(4, TTL)
+        .wait_timeout(millis(300))
+        .await
+        .unwrap();
     assert_eq!(large.available().await, Ok(0));
 }
 
@@ -147,13 +179,19 @@ async fn f7_a_large_request_is_not_starved_by_small_ones() {
 async fn s8_each_client_is_served_by_its_own_limit() {
     for count in [1, 3] {
         let redlock = client(&nodes(&vec![2; count])).await;
-        let (two, four) = (redlock.semaphore("vendor", 2), redlock.semaphore("vendor", 4));
+        let (two, four) = (
+            redlock.semaphore("vendor", 2),
+            redlock.semaphore("vendor", 4),
+        );
         let attempt = async |vendor: &Semaphore| vendor.acquire(TTL).try_acquire().await.unwrap();
         let mut held = vec![attempt(&two).await.unwrap(), attempt(&four).await.unwrap()];
         assert!(attempt(&two).await.is_none());
         held.extend([attempt(&four).await.unwrap(), attempt(&four).await.unwrap()]);
         assert!(attempt(&four).await.is_none());
-        assert_eq!((two.available().await, four.available().await), (Ok(0), Ok(0)));
+        assert_eq!(
+            (two.available().await, four.available().await),
+            (Ok(0), Ok(0))
+        );
         let next = tokio::spawn(two.acquire(TTL));
         held.truncate(2);
         sleep(TTL).await;
@@ -182,7 +220,11 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
         drop(free);
     });
     let waited_for = vendor.acquire(ttl).await.unwrap();
-    assert!(waited_for.remaining() > ttl * 13 / 20, "{:?}", waited_for.remaining());
+    assert!(
+        waited_for.remaining() > ttl * 13 / 20,
+        "{:?}",
+        waited_for.remaining()
+    );
     advance(secs(7)).await;
     assert!(waited_for.is_held());
 }
@@ -190,7 +232,10 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
 #[tokio::test(start_paused = true)]
 async fn no_lock_enters_the_queues_of_a_semaphore() {
     let redlock = client(&nodes(&[1])).await;
-    for name in ["s:redlock-fifo:permits", "{s:redlock-fifo:permits}:redlock-fifo:queue"] {
+    for name in [
+        "s:redlock-fifo:permits",
+        "{s:redlock-fifo:permits}:redlock-fifo:queue",
+    ] {
         assert_invalid(redlock.lock(name, TTL).await, "redlock-fifo");
     }
 }
@@ -209,7 +254,10 @@ async fn c2_a_wait_for_a_permit_completes_despite_repeated_cancellation() {
         panic!("neither a permit nor a timeout in 15 s");
     };
     let _held = acquire().await.unwrap();
-    assert!(matches!(acquire().await.kind(), Err(ErrorKind::TimedOut { position: 0, .. })));
+    assert!(matches!(
+        acquire().await.kind(),
+        Err(ErrorKind::TimedOut { position: 0, .. })
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,16 +271,32 @@ async fn a_try_gets_a_permit_at_once_or_not_at_all() {
     }
     assert!(vendor.acquire(TTL).try_acquire().await.unwrap().is_none());
     // A lock with the same name is unrelated to the semaphore.
-    drop(client.try_lock("vendor", TTL).await.unwrap().expect("unrelated"));
+    drop(
+        client
+            .try_lock("vendor", TTL)
+            .await
+            .unwrap()
+            .expect("unrelated"),
+    );
 
     let outcomes = [
         vendor.acquire(TTL).max_hold(Duration::ZERO).await.kind(),
         client.semaphore("vendor", 0).acquire(TTL).await.kind(),
-        client.semaphore("vendor", u32::MAX).acquire(TTL).await.kind(),
-        client.semaphore("vendor", u32::MAX).available().await.kind(),
+        client
+            .semaphore("vendor", u32::MAX)
+            .acquire(TTL)
+            .await
+            .kind(),
+        client
+            .semaphore("vendor", u32::MAX)
+            .available()
+            .await
+            .kind(),
     ];
     for (outcome, reason) in
-        outcomes.into_iter().zip(["max_hold", "1 to 1000", "1 to 1000", "1 to 1000"])
+        outcomes
+            .into_iter()
+            .zip(["max_hold", "1 to 1000", "1 to 1000", "1 to 1000"])
     {
         assert!(
             matches!(&outcome, Err(ErrorKind::InvalidArgument(it)) if it.contains(reason)),

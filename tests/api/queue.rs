@@ -47,7 +47,10 @@ async fn f1_l1_any_number_of_looping_workers_get_equal_turns() {
         }
         let mut turns = tasks.join_all().await;
         turns.sort_unstable();
-        assert!(turns[0] >= 3 && turns[turns.len() - 1] - turns[0] <= 1, "{workers:?}: {turns:?}");
+        assert!(
+            turns[0] >= 3 && turns[turns.len() - 1] - turns[0] <= 1,
+            "{workers:?}: {turns:?}"
+        );
     }
 }
 
@@ -56,7 +59,13 @@ async fn f1_order_holds_beyond_the_queue_length() {
     let cluster = nodes(&[1, 4, 9]);
     let mut clients = Vec::new();
     for _ in 0..3 {
-        clients.push(patient(&cluster).fifo_queue_length(2).connect().await.unwrap());
+        clients.push(
+            patient(&cluster)
+                .fifo_queue_length(2)
+                .connect()
+                .await
+                .unwrap(),
+        );
     }
     let held = clients[0].lock("r", TTL).await.unwrap();
     let mut tasks = Vec::new();
@@ -73,8 +82,11 @@ async fn f1_order_holds_beyond_the_queue_length() {
 #[tokio::test(start_paused = true)]
 async fn f1_enqueue_returns_only_after_a_quorum_has_recorded_the_ticket() {
     let cluster = MemoryDeployment::new(3);
-    let [holder, first, second] =
-        [client(&cluster).await, client(&cluster).await, client(&cluster).await];
+    let [holder, first, second] = [
+        client(&cluster).await,
+        client(&cluster).await,
+        client(&cluster).await,
+    ];
     let held = holder.lock("r", TTL).await.unwrap();
     settle().await;
     let_node_1_run_ahead(&cluster).await;
@@ -147,9 +159,13 @@ async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) 
 #[tokio::test(start_paused = true)]
 async fn f2_a_hang_that_is_shorter_than_the_waiter_ttl_costs_no_place() {
     let mut bad = Vec::new();
-    for (timeout, from) in
-        [(500u64, 1300u64), (2000, 1300), (2300, 1300), (3000, 1300), (500, 2700)]
-    {
+    for (timeout, from) in [
+        (500u64, 1300u64),
+        (2000, 1300),
+        (2300, 1300),
+        (3000, 1300),
+        (500, 2700),
+    ] {
         for to in (from + 200..4900).rev().step_by(700) {
             let (ok, order) = f2(timeout, from, to).await;
             if !ok {
@@ -165,7 +181,9 @@ async fn f2_a_short_waiter_ttl_lasts_in_full_however_old_the_clock_reading_is() 
     let cluster = MemoryDeployment::new(3);
     let holder = client(&cluster).await;
     let _held = holder.lock("r", TTL).await.unwrap();
-    let wary = patient(&cluster).clock_drift_factor(0.5).fifo_ephemeral_ttl(millis(200));
+    let wary = patient(&cluster)
+        .clock_drift_factor(0.5)
+        .fifo_ephemeral_ttl(millis(200));
     let wary = wary.connect().await.unwrap();
     sleep(millis(600)).await;
     let _first = wary.lock("r", TTL).enqueue().await.unwrap();
@@ -177,7 +195,10 @@ async fn f2_a_short_waiter_ttl_lasts_in_full_however_old_the_clock_reading_is() 
 async fn leave_dead_waiters(cluster: &MemoryDeployment) {
     let other = cluster.clone();
     let died = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let dying = client(&other).await;
             for _ in 0..5 {
@@ -235,7 +256,11 @@ async fn f1_idle_waiters_keep_their_order_and_learn_that_the_queue_has_moved() {
         let guard = ticket.acquire().await.unwrap();
         assert!(std::mem::replace(&mut token, guard.fencing_token()) < token);
     }
-    assert!(start.elapsed() <= millis(15) * MANY as u32, "one trip each: {:?}", start.elapsed());
+    assert!(
+        start.elapsed() <= millis(15) * MANY as u32,
+        "one trip each: {:?}",
+        start.elapsed()
+    );
 }
 
 /// The waiter's calls still reach the nodes, but the replies come too late for its short ttl.
@@ -251,11 +276,18 @@ async fn l1_f2_a_waiter_without_timely_replies_stands_aside_and_keeps_its_ticket
     lengthen(&cluster, millis(150));
     sleep(secs(2)).await;
     drop(held);
-    let guard = timeout(millis(500), second.acquire()).await.expect("nobody is in front").unwrap();
+    let guard = timeout(millis(500), second.acquire())
+        .await
+        .expect("nobody is in front")
+        .unwrap();
     lengthen(&cluster, millis(2));
     sleep(secs(2)).await;
     drop(guard);
-    let _guard = timeout(millis(100), first).await.expect("it is first again").unwrap().unwrap();
+    let _guard = timeout(millis(100), first)
+        .await
+        .expect("it is first again")
+        .unwrap()
+        .unwrap();
     assert!(third.acquire().now_or_never().is_none());
 }
 
@@ -301,7 +333,12 @@ async fn l1_many_waiters_whose_ttl_is_too_short_do_not_take_turns_for_ever() {
             sleep(millis(137)).await;
         }
         sleep(millis(1000)).await;
-        let mut ticket = other.lock("r", ttl).wait_timeout(3 * ttl).enqueue().await.unwrap();
+        let mut ticket = other
+            .lock("r", ttl)
+            .wait_timeout(3 * ttl)
+            .enqueue()
+            .await
+            .unwrap();
         drop(guard);
         drop(ticket.acquire().await.unwrap());
     }

@@ -113,9 +113,16 @@ async fn l6_idle_leases_stay_valid_and_take_no_more_calls() {
     let calls = cluster.server(0).calls() - before;
     assert!(calls <= 3 * 10, "{calls} calls in 9 rounds");
     for guard in &guards {
-        let left = cluster.servers().filter_map(|node| node.ttl(guard.name())).min().unwrap();
+        let left = cluster
+            .servers()
+            .filter_map(|node| node.ttl(guard.name()))
+            .min()
+            .unwrap();
         let validity = guard.remaining();
-        assert!(TTL / 2 < validity && validity < left, "{validity:?} of {left:?}");
+        assert!(
+            TTL / 2 < validity && validity < left,
+            "{validity:?} of {left:?}"
+        );
     }
 }
 
@@ -171,9 +178,16 @@ async fn l6_many_leases_survive_varying_latency() {
             let guards = held(&redlock, count, 10_000).await;
             for n in 0..500u64 {
                 let of = |node: u64| {
-                    if (n * 7 + node * 3).is_multiple_of(5) { low } else { high }
+                    if (n * 7 + node * 3).is_multiple_of(5) {
+                        low
+                    } else {
+                        high
+                    }
                 };
-                cluster.servers().zip(0..).for_each(|(node, at)| node.set_latency(millis(of(at))));
+                cluster
+                    .servers()
+                    .zip(0..)
+                    .for_each(|(node, at)| node.set_latency(millis(of(at))));
                 sleep(millis(50)).await;
             }
             let gone = count_lost(&guards);
@@ -216,8 +230,9 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
         let _q = other.lock("q", 10 * TTL).await.unwrap();
         // This node is slow, but replies in time.
         cluster.server(2).set_latency(millis(450));
-        let waiters: Vec<_> =
-            (0..crowd).map(|_| tokio::spawn(redlock.lock("q", 10 * TTL).wait_forever())).collect();
+        let waiters: Vec<_> = (0..crowd)
+            .map(|_| tokio::spawn(redlock.lock("q", 10 * TTL).wait_forever()))
+            .collect();
         sleep(millis(1)).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
         sleep(millis(100)).await;
@@ -246,8 +261,9 @@ async fn l6_f2_a_rise_in_latency_costs_no_lease_and_no_place() {
             .unwrap();
         let _q = other.lock("q", ttl).await.unwrap();
         let guard = redlock.lock("r", ttl).await.unwrap();
-        let waiters: Vec<_> =
-            (0..crowd).map(|_| tokio::spawn(redlock.lock("q", ttl).wait_forever())).collect();
+        let waiters: Vec<_> = (0..crowd)
+            .map(|_| tokio::spawn(redlock.lock("q", ttl).wait_forever()))
+            .collect();
         sleep(secs(5)).await;
         lengthen(&cluster, millis(latency));
         let lost = timeout(2 * TTL, guard.lost()).await;
@@ -277,10 +293,17 @@ async fn started_extension_outlives_the_ttl_until_it_is_stopped() {
 async fn starting_the_extension_does_not_revive_a_lost_lease() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
-    let guard = client.lock("shorts", Duration::from_millis(300)).auto_extend(false).await.unwrap();
+    let guard = client
+        .lock("shorts", Duration::from_millis(300))
+        .auto_extend(false)
+        .await
+        .unwrap();
     guard.lost().await;
     guard.set_auto_extend(true);
-    assert_eq!(guard.verify().await.kind(), Err(ErrorKind::Lost(LeaseLost::Expired)));
+    assert_eq!(
+        guard.verify().await.kind(),
+        Err(ErrorKind::Lost(LeaseLost::Expired))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -290,7 +313,10 @@ async fn extension_never_brings_a_flushed_lock_back() {
     let guard = client.lock("shorts", TTL).await.unwrap();
     (0..3).for_each(|place| cluster.server(place).flush());
     assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
-    assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
+    assert!(matches!(
+        guard.verify().await.kind(),
+        Err(ErrorKind::Lost(_))
+    ));
     sleep(TTL).await;
     assert_eq!(values(&cluster, "shorts"), [None, None, None]);
     let next = client.try_lock("shorts", TTL).await.unwrap();
@@ -303,7 +329,12 @@ async fn extension_never_brings_a_flushed_lock_back() {
 #[tokio::test(start_paused = true)]
 async fn a_forgotten_guard_holds_no_longer_than_it_may() {
     let cluster = MemoryDeployment::new(3);
-    let client = FifoRedlock::builder().memory(&cluster).max_hold(TTL * 2).connect().await.unwrap();
+    let client = FifoRedlock::builder()
+        .memory(&cluster)
+        .max_hold(TTL * 2)
+        .connect()
+        .await
+        .unwrap();
     std::mem::forget(client.lock("shorts", TTL).await.unwrap());
     sleep(TTL).await;
     assert!(client.try_lock("shorts", TTL).await.unwrap().is_none());

@@ -42,14 +42,19 @@ async fn s5_a_waiter_that_saw_all_nodes_restart_waits_out_the_grace() {
         for count in [1, 3] {
             let cluster = MemoryDeployment::new(count);
             sleep(age).await;
-            cluster.servers().for_each(|node| assert!(node.set_nx("r", "cut off", GRACE)));
+            cluster
+                .servers()
+                .for_each(|node| assert!(node.set_nx("r", "cut off", GRACE)));
             let waiter = tokio::spawn(client(&cluster).await.lock("r", TTL));
             sleep(secs(1)).await;
             cluster.servers().for_each(|node| node.restart());
             let restarted = Instant::now();
             let _guard = waiter.await.unwrap().unwrap();
             let took = restarted.elapsed();
-            assert!((GRACE..GRACE + secs(3)).contains(&took), "{count} nodes, {age:?}: {took:?}");
+            assert!(
+                (GRACE..GRACE + secs(3)).contains(&took),
+                "{count} nodes, {age:?}: {took:?}"
+            );
         }
     }
 }
@@ -64,7 +69,10 @@ async fn s5_nodes_that_started_together_vote_at_once() {
         cluster.server(0).restart();
         cluster.server(1).restart();
         let redlock = patient(&cluster).connect().await.unwrap();
-        if timeout(millis(2000), redlock.lock("r", millis(10_000))).await.is_err() {
+        if timeout(millis(2000), redlock.lock("r", millis(10_000)))
+            .await
+            .is_err()
+        {
             late.push(apart);
         }
     }
@@ -91,7 +99,10 @@ async fn s5_a_client_that_was_idle_knows_the_node_that_is_away_now() {
         sleep(millis(100)).await;
         let lock = redlock.lock("r", secs(10));
         let outcome = lock.wait_timeout(secs(5)).await;
-        assert!(outcome.is_err(), "the votes of two nodes in their grace counted");
+        assert!(
+            outcome.is_err(),
+            "the votes of two nodes in their grace counted"
+        );
     }
 }
 
@@ -108,7 +119,11 @@ async fn s5_a_late_reply_from_an_earlier_incarnation_does_not_end_the_grace() {
             .await
             .unwrap();
         sleep(secs(100)).await;
-        let z = redlock.lock("z", secs(25)).auto_extend(false).await.unwrap();
+        let z = redlock
+            .lock("z", secs(25))
+            .auto_extend(false)
+            .await
+            .unwrap();
         sleep(millis(100)).await;
         cluster.server(2).set_latency(millis(late));
         let _ = z.verify().now_or_never();
@@ -215,7 +230,14 @@ async fn survives_a_restart(far: u64, after: u64) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn l5_a_lease_survives_a_restart_just_after_it_was_given() {
-    for (far, after) in [(0, 1), (20, 5), (100, 90), (100, 110), (400, 10), (400, 390)] {
+    for (far, after) in [
+        (0, 1),
+        (20, 5),
+        (100, 90),
+        (100, 110),
+        (400, 10),
+        (400, 390),
+    ] {
         assert!(survives_a_restart(far, after).await, "{far} ms, {after} ms");
     }
 }
@@ -270,7 +292,10 @@ async fn l5_a_restart_between_a_reply_and_the_verdict_is_noticed() {
         cluster.server(0).restart();
         let guard = lock.await.unwrap().unwrap();
         sleep(millis(300)).await;
-        assert!(cluster.server(0).get("r").is_some(), "auto_extend {auto_extend}");
+        assert!(
+            cluster.server(0).get("r").is_some(),
+            "auto_extend {auto_extend}"
+        );
         guard.release().await.unwrap();
     }
 }
@@ -341,7 +366,11 @@ async fn l5_a_repair_outwaits_a_failed_first_round_that_is_not_polled() {
     let mut lock = hurried.lock("r", TTL);
     assert!((&mut lock).now_or_never().is_none());
     // If that round gets the vote before the holder, it keeps the vote until it stands aside (R2).
-    assert!(comes_back(&cluster, EPHEMERAL + millis(500)).await.is_some());
+    assert!(
+        comes_back(&cluster, EPHEMERAL + millis(500))
+            .await
+            .is_some()
+    );
     drop(guard);
 }
 

@@ -28,12 +28,18 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 
 /// A client on `cluster` with the default settings.
 pub(crate) async fn with_defaults(cluster: &MemoryDeployment) -> FifoRedlock {
-    FifoRedlock::builder().memory(cluster).connect().await.unwrap()
+    FifoRedlock::builder()
+        .memory(cluster)
+        .connect()
+        .await
+        .unwrap()
 }
 
 /// A builder on `cluster` whose waiters never give up.
 pub(crate) fn patient(cluster: &MemoryDeployment) -> Builder {
-    FifoRedlock::builder().memory(cluster).fifo_retry_count(None)
+    FifoRedlock::builder()
+        .memory(cluster)
+        .fifo_retry_count(None)
 }
 
 /// A client on `cluster` whose waiters never give up.
@@ -43,12 +49,18 @@ pub(crate) async fn client(cluster: &MemoryDeployment) -> FifoRedlock {
 
 /// A client whose waiters never give up, and whose `enqueue` accepts a queue of any length.
 pub(crate) async fn unbounded(cluster: &MemoryDeployment) -> FifoRedlock {
-    patient(cluster).fifo_queue_length(None).connect().await.unwrap()
+    patient(cluster)
+        .fifo_queue_length(None)
+        .connect()
+        .await
+        .unwrap()
 }
 
 /// Takes `count` locks that nobody else wants, each for `ttl` milliseconds.
 pub(crate) async fn held(redlock: &FifoRedlock, count: usize, ttl: u64) -> Vec<LockGuard> {
-    try_join_all((0..count).map(|n| redlock.lock(format!("l{n}"), millis(ttl)))).await.unwrap()
+    try_join_all((0..count).map(|n| redlock.lock(format!("l{n}"), millis(ttl))))
+        .await
+        .unwrap()
 }
 
 /// Asserts that a call was refused as an invalid argument, with `reason` in the message.
@@ -117,9 +129,17 @@ pub(crate) async fn settle() {
 
 /// Puts the counter of "r" on node 1 twenty seconds ahead of the others'.
 pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryDeployment) {
-    let now = client(cluster).await.lock("another", TTL).await.unwrap().fencing_token();
+    let now = client(cluster)
+        .await
+        .lock("another", TTL)
+        .await
+        .unwrap()
+        .fencing_token();
     let ahead = (now + 20_000_000).to_string();
-    cluster.server(1).command(&["SET", "{r}:redlock-fifo:seq", &ahead, "PX", "80000"]).unwrap();
+    cluster
+        .server(1)
+        .command(&["SET", "{r}:redlock-fifo:seq", &ahead, "PX", "80000"])
+        .unwrap();
 }
 
 /// Runs `behaviour`, and fails if it spins. A task that never yields also stops the paused clock,
@@ -174,7 +194,9 @@ pub(crate) trait Outcome {
 
 impl<T> Outcome for Result<T, Error> {
     fn kind(&self) -> Result<(), ErrorKind> {
-        self.as_ref().map(drop).map_err(|error| error.kind().clone())
+        self.as_ref()
+            .map(drop)
+            .map_err(|error| error.kind().clone())
     }
 }
 
@@ -216,6 +238,8 @@ impl RawKeys for MemoryServer {
 
     fn set_nx(&self, key: &str, value: &str, ttl: Duration) -> bool {
         let ttl = ttl.as_millis().to_string();
-        self.command(&["SET", key, value, "NX", "PX", &ttl]).expect("a valid ttl").is_some()
+        self.command(&["SET", key, value, "NX", "PX", &ttl])
+            .expect("a valid ttl")
+            .is_some()
     }
 }

@@ -23,7 +23,11 @@ fn small() -> Runtime {
 }
 
 fn other() -> Runtime {
-    Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+    Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 async fn client() -> FifoRedlock {
@@ -48,7 +52,9 @@ fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
     lengthen(&cluster, Duration::from_millis(10));
     let left = small();
     let asked = left.block_on(async {
-        timeout(Duration::from_millis(1), redlock.admin().inspect("r")).await.is_err()
+        timeout(Duration::from_millis(1), redlock.admin().inspect("r"))
+            .await
+            .is_err()
     });
     assert!(asked, "it has no answer yet");
     let held = home.block_on(async { redlock.lock("r", TTL).await });
@@ -62,7 +68,10 @@ fn an_inspection_ends_beside_a_blocked_runtime() {
     let redlock = home.block_on(async { with_defaults(&cluster).await });
     lengthen(&cluster, Duration::from_millis(10));
     let asked = small().block_on(async { timeout(TTL, redlock.admin().inspect("r")).await });
-    assert!(matches!(asked.unwrap().kind(), Err(ErrorKind::NoQuorum { .. })));
+    assert!(matches!(
+        asked.unwrap().kind(),
+        Err(ErrorKind::NoQuorum { .. })
+    ));
     drop(home);
 }
 
@@ -103,23 +112,36 @@ fn a_lock_gives_up_while_its_clients_runtime_is_blocked() {
 fn extend_says_that_the_client_has_stopped() {
     let runtime = other();
     let redlock = runtime.block_on(client());
-    let guard = runtime.block_on(redlock.lock("r", TTL).auto_extend(false)).unwrap();
+    let guard = runtime
+        .block_on(redlock.lock("r", TTL).auto_extend(false))
+        .unwrap();
     drop(runtime);
-    assert_eq!(small().block_on(guard.extend(TTL)).kind(), Err(ErrorKind::Stopped));
+    assert_eq!(
+        small().block_on(guard.extend(TTL)).kind(),
+        Err(ErrorKind::Stopped)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn positions_end_when_the_ticket_is_used() {
     for auto in [false, true] {
         let redlock = client().await;
-        let mut ticket = redlock.lock("r", 10 * TTL).auto_extend(auto).enqueue().await.unwrap();
+        let mut ticket = redlock
+            .lock("r", 10 * TTL)
+            .auto_extend(auto)
+            .enqueue()
+            .await
+            .unwrap();
         let mut positions = ticket.positions();
         assert_eq!(positions.next().await, Some(0));
         let ends = tokio::spawn(async move { positions.next().await });
         tokio::task::yield_now().await;
         let guard = ticket.acquire().await.unwrap();
         let ended = timeout(Duration::from_secs(5), ends).await;
-        assert!(ended.is_ok(), "auto_extend {auto}: the ticket is used, and the stream goes on");
+        assert!(
+            ended.is_ok(),
+            "auto_extend {auto}: the ticket is used, and the stream goes on"
+        );
         drop(guard);
     }
 }
@@ -139,7 +161,8 @@ fn calls_beside_a_blocked_runtime_end_at_their_timeout() {
         cluster.server(2).pause();
         for _ in 0..3 {
             assert!(
-                home.block_on(ahead.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue()).is_err()
+                home.block_on(ahead.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue())
+                    .is_err()
             );
         }
         cluster.server(0).resume();
@@ -185,7 +208,10 @@ fn a_client_whose_runtime_ended_in_a_panic_says_that_it_has_stopped() {
         resume_unwind(Box::new("the user's own"));
     });
     assert!(catch_unwind(panics).is_err());
-    assert_eq!(small().block_on(kept.unwrap().lock("r", TTL)).kind(), Err(ErrorKind::Stopped));
+    assert_eq!(
+        small().block_on(kept.unwrap().lock("r", TTL)).kind(),
+        Err(ErrorKind::Stopped)
+    );
 }
 
 /// A subscriber that panics when a renewal is reported, which happens on the client's background
@@ -214,7 +240,10 @@ async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time(
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     sleep(TTL / 2).await;
-    assert_eq!(redlock.lock("other", TTL).await.kind(), Err(ErrorKind::Stopped));
+    assert_eq!(
+        redlock.lock("other", TTL).await.kind(),
+        Err(ErrorKind::Stopped)
+    );
     assert!(guard.is_held());
     assert_eq!(guard.lost().await, LeaseLost::Expired);
     assert!(!guard.is_held());

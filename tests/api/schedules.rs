@@ -19,12 +19,22 @@ async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
             let mut ticks = tokio::time::interval(secs(1));
             for _ in 0..25 {
                 ticks.tick().await;
-                let guard = redlock.lock("job", TTL).min_hold(millis(700)).try_acquire().await;
+                let guard = redlock
+                    .lock("job", TTL)
+                    .min_hold(millis(700))
+                    .try_acquire()
+                    .await;
                 runs += usize::from(guard.unwrap().is_some());
             }
             runs
         };
-        assert_eq!(join_all([0, 300, 600].map(replica)).await.iter().sum::<usize>(), 25);
+        assert_eq!(
+            join_all([0, 300, 600].map(replica))
+                .await
+                .iter()
+                .sum::<usize>(),
+            25
+        );
     }
 }
 
@@ -38,7 +48,11 @@ async fn min_hold_delays_no_shutdown_and_keeps_every_kind_of_lock_taken() {
     ];
     for (index, kind) in kinds.into_iter().enumerate() {
         let cluster = MemoryDeployment::new(3);
-        let (first, next, since) = (client(&cluster).await, client(&cluster).await, Instant::now());
+        let (first, next, since) = (
+            client(&cluster).await,
+            client(&cluster).await,
+            Instant::now(),
+        );
         drop(kind(&first).min_hold(secs(60)).await.unwrap());
         first.shutdown(TTL).await.unwrap();
         assert!(since.elapsed() < secs(1));
@@ -58,9 +72,22 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
     sleep(secs(60)).await;
     drop(guard);
     assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
-    assert_invalid(redlock.lock("r", TTL).min_hold(secs(u64::MAX)).await, "min_hold");
-    assert_invalid(redlock.lock("r", TTL).min_hold(secs(2)).max_hold(secs(1)).await, "max_hold");
-    let late = redlock.lock("r", TTL).min_hold(secs(60)).wait_for_servers(secs(60));
+    assert_invalid(
+        redlock.lock("r", TTL).min_hold(secs(u64::MAX)).await,
+        "min_hold",
+    );
+    assert_invalid(
+        redlock
+            .lock("r", TTL)
+            .min_hold(secs(2))
+            .max_hold(secs(1))
+            .await,
+        "max_hold",
+    );
+    let late = redlock
+        .lock("r", TTL)
+        .min_hold(secs(60))
+        .wait_for_servers(secs(60));
     assert_invalid(late.try_acquire().await, "wait_for_servers");
 }
 
@@ -69,22 +96,48 @@ async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
     let cluster = MemoryDeployment::replicated(Topology::Address);
     cluster.fail_over();
     let host = async |limit| {
-        let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
-        let lock = redlock.lock("job", TTL).min_hold(secs(90)).wait_for_servers(limit);
+        let redlock = FifoRedlock::builder()
+            .memory(&cluster)
+            .connect_lazy()
+            .unwrap();
+        let lock = redlock
+            .lock("job", TTL)
+            .min_hold(secs(90))
+            .wait_for_servers(limit);
         let ran = lock.try_acquire().await.map(|guard| guard.is_some());
         redlock.shutdown(TTL).await.unwrap();
         ran
     };
-    assert!(host(secs(5)).await.unwrap_err().to_string().starts_with("lock `job`: failover"));
+    assert!(
+        host(secs(5))
+            .await
+            .unwrap_err()
+            .to_string()
+            .starts_with("lock `job`: failover")
+    );
     let ran = join_all([secs(60); 3].map(host)).await;
-    assert_eq!(ran.into_iter().map(Result::unwrap).filter(|ran| *ran).count(), 1);
+    assert_eq!(
+        ran.into_iter()
+            .map(Result::unwrap)
+            .filter(|ran| *ran)
+            .count(),
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn s10_a_hold_is_on_the_nodes_before_the_guard_is_returned() {
     let cluster = MemoryDeployment::new(1);
-    let _guard = client(&cluster).await.lock("r", TTL).min_hold(secs(3600)).await.unwrap();
-    assert_eq!(cluster.server(0).command(&["PTTL", "r"]).unwrap().unwrap(), "3600000");
+    let _guard = client(&cluster)
+        .await
+        .lock("r", TTL)
+        .min_hold(secs(3600))
+        .await
+        .unwrap();
+    assert_eq!(
+        cluster.server(0).command(&["PTTL", "r"]).unwrap().unwrap(),
+        "3600000"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -96,7 +149,14 @@ async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
         let request = redlock.lock(format!("r{limit}"), TTL).min_hold(secs(3600));
         let has_guard = tokio::time::timeout(millis(limit), request).await.is_ok();
         sleep(secs(1)).await;
-        assert_eq!(redlock.try_lock(format!("r{limit}"), TTL).await.unwrap().is_none(), has_guard);
+        assert_eq!(
+            redlock
+                .try_lock(format!("r{limit}"), TTL)
+                .await
+                .unwrap()
+                .is_none(),
+            has_guard
+        );
     }
 }
 
@@ -112,7 +172,11 @@ async fn waiters_follow_each_other_as_soon_as_a_hold_ends() {
 async fn l1_a_try_does_not_report_a_holder_while_locks_are_paused() {
     let cluster = MemoryDeployment::replicated(Topology::Address);
     cluster.fail_over();
-    let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
+    let redlock = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect()
+        .await
+        .unwrap();
     let _waiter = tokio::spawn(redlock.lock("job", TTL));
     sleep(secs(20)).await;
     assert!(redlock.try_lock("job", TTL).await.is_err());
@@ -121,25 +185,40 @@ async fn l1_a_try_does_not_report_a_holder_while_locks_are_paused() {
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_does_not_wait_for_a_ticket_that_work_has_left_behind() {
     let (redlock, since) = (client(&MemoryDeployment::new(1)).await, Instant::now());
-    let _ticket =
-        redlock.lock("a", TTL).run(|_| async { redlock.lock("b", TTL).enqueue().await }).await;
+    let _ticket = redlock
+        .lock("a", TTL)
+        .run(|_| async { redlock.lock("b", TTL).enqueue().await })
+        .await;
     redlock.shutdown(secs(25)).await.unwrap();
     assert!(since.elapsed() < secs(1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_ticket_for_permits_needs_time_on_several_nodes() {
-    let request = client(&MemoryDeployment::new(3)).await.semaphore("r", 2).acquire(TTL);
-    assert_invalid(request.wait_timeout(secs(0)).enqueue().await, "wait_timeout");
+    let request = client(&MemoryDeployment::new(3))
+        .await
+        .semaphore("r", 2)
+        .acquire(TTL);
+    assert_invalid(
+        request.wait_timeout(secs(0)).enqueue().await,
+        "wait_timeout",
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn c2_a_ticket_gets_its_min_hold_although_each_wait_is_cancelled() {
     let memory = MemoryDeployment::replicated(Topology::Address);
-    let redlock = FifoRedlock::builder().memory(&memory).connect().await.unwrap();
+    let redlock = FifoRedlock::builder()
+        .memory(&memory)
+        .connect()
+        .await
+        .unwrap();
     sleep(secs(60)).await;
     memory.servers().for_each(|it| it.set_latency(millis(20)));
-    let request = redlock.lock("r", TTL).min_hold(secs(60)).wait_timeout(secs(5));
+    let request = redlock
+        .lock("r", TTL)
+        .min_hold(secs(60))
+        .wait_timeout(secs(5));
     let mut ticket = request.enqueue().await.unwrap();
     loop {
         if let Ok(outcome) = tokio::time::timeout(millis(1), ticket.acquire()).await {

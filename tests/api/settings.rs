@@ -16,7 +16,10 @@ async fn refusal_of(name: &str, builder: Builder) -> String {
         matches!(error, BuildError::InvalidSetting { setting, .. } if setting == name),
         "{name}: {error:?}"
     );
-    assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
+    assert!(
+        !format!("{error} {error:?}").contains("secret"),
+        "{error:?}"
+    );
     error.to_string()
 }
 
@@ -27,14 +30,28 @@ fn on(urls: &[&str]) -> Builder {
 #[tokio::test(start_paused = true)]
 async fn no_nodes_are_too_few() {
     refusal_of("nodes", FifoRedlock::builder()).await;
-    refusal_of("nodes", FifoRedlock::builder().memory(&MemoryDeployment::new(0))).await;
+    refusal_of(
+        "nodes",
+        FifoRedlock::builder().memory(&MemoryDeployment::new(0)),
+    )
+    .await;
     let none = FifoRedlock::connect([""; 0]).await;
-    assert!(matches!(none, Err(BuildError::InvalidSetting { setting: "nodes", .. })));
+    assert!(matches!(
+        none,
+        Err(BuildError::InvalidSetting {
+            setting: "nodes",
+            ..
+        })
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_user_without_a_password_is_refused() {
-    for url in ["redis://secret@a", "redis+cluster://secret@a", "redis+sentinel://secret@a/one"] {
+    for url in [
+        "redis://secret@a",
+        "redis+cluster://secret@a",
+        "redis+sentinel://secret@a/one",
+    ] {
         let error = refusal_of("nodes", on(&[url])).await;
         assert!(error.contains("a user but no password"), "{url}: {error}");
     }
@@ -49,7 +66,10 @@ async fn one_address_is_one_node_however_it_is_spelt() {
         ["redis+unix:///run/a", "unix:///run/a?db=2"],
     ] {
         let error = refusal_of("nodes", on(&["redis://b", twins[0], twins[1]])).await;
-        assert!(error.contains("twice, as nodes 1 and 2"), "{twins:?}: {error}");
+        assert!(
+            error.contains("twice, as nodes 1 and 2"),
+            "{twins:?}: {error}"
+        );
     }
 }
 
@@ -80,7 +100,10 @@ async fn settings_that_cannot_work_are_named() {
         ("retry_count", base().retry_count(0)),
         ("fifo_retry_count", base().fifo_retry_count(0)),
         ("fifo_queue_length", base().fifo_queue_length(0)),
-        ("fifo_ephemeral_ttl", base().fifo_ephemeral_ttl(Duration::ZERO)),
+        (
+            "fifo_ephemeral_ttl",
+            base().fifo_ephemeral_ttl(Duration::ZERO),
+        ),
         ("node_timeout", base().node_timeout(Duration::ZERO)),
         ("node_timeout", base().node_timeout(millis(1))),
         ("fifo_ephemeral_ttl", base().fifo_ephemeral_ttl(millis(99))),
@@ -101,9 +124,20 @@ async fn settings_that_cannot_work_are_named() {
 #[tokio::test(start_paused = true)]
 async fn bad_arguments_are_refused_before_anything_is_sent() {
     let cluster = MemoryDeployment::new(3);
-    let client = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
+    let client = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect()
+        .await
+        .unwrap();
     let long = "x".repeat(16 * 1024 + 1);
-    let names = ["", &long, "a{b", "a}b{c", "r:redlock-fifo:queue", "{r}:redlock-fifo:seq"];
+    let names = [
+        "",
+        &long,
+        "a{b",
+        "a}b{c",
+        "r:redlock-fifo:queue",
+        "{r}:redlock-fifo:seq",
+    ];
     for name in names {
         let outcome = client.lock(name, TTL).await;
         assert!(
@@ -155,7 +189,11 @@ fn l6_a_ttl_is_refused_or_long_enough_to_be_renewed() {
 #[tokio::test(start_paused = true)]
 async fn a_prefix_with_its_own_hash_tag_is_accepted() {
     let cluster = MemoryDeployment::new(3);
-    let redlock = patient(&cluster).key_prefix("{billing}:").connect().await.unwrap();
+    let redlock = patient(&cluster)
+        .key_prefix("{billing}:")
+        .connect()
+        .await
+        .unwrap();
     let guard = redlock.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
 }
@@ -166,7 +204,10 @@ async fn a_prefix_with_its_own_hash_tag_is_accepted() {
 fn l1_attempts_without_a_pause_let_others_run() {
     let (done, finished) = mpsc::channel();
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         let gave_up = runtime.block_on(async {
             let cluster = MemoryDeployment::new(3);
             let redlock = FifoRedlock::builder()

@@ -14,7 +14,15 @@ async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
     let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let writer = client.lock("r", TTL).await.unwrap();
-    assert!(other.lock("r", TTL).shared().try_acquire().await.unwrap().is_none());
+    assert!(
+        other
+            .lock("r", TTL)
+            .shared()
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
     let written = writer.fencing_token();
     drop(writer);
     let first = client.lock("r", TTL).shared().await.unwrap();
@@ -27,7 +35,10 @@ async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
     }
     let writer = client.lock("r", TTL).await.unwrap();
 
-    assert!(read.iter().all(|read| written < *read && *read < writer.fencing_token()));
+    assert!(
+        read.iter()
+            .all(|read| written < *read && *read < writer.fencing_token())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -38,17 +49,35 @@ async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
     let reader = read().await.unwrap();
     let mut writer = client.lock("r", TTL).enqueue().await.unwrap();
     assert!(read().try_acquire().await.unwrap().is_none());
-    let mut later = [read().enqueue().await.unwrap(), read().enqueue().await.unwrap()];
+    let mut later = [
+        read().enqueue().await.unwrap(),
+        read().enqueue().await.unwrap(),
+    ];
     let seen = client.admin().inspect("r").await.unwrap();
-    assert!(seen.holders().iter().map(RequestInfo::mode).eq([Mode::Shared]), "{seen:?}");
+    assert!(
+        seen.holders()
+            .iter()
+            .map(RequestInfo::mode)
+            .eq([Mode::Shared]),
+        "{seen:?}"
+    );
     assert!(seen.holders()[0].client_name().is_some());
     let modes = seen.waiters().iter().map(RequestInfo::mode);
-    assert!(modes.eq([Mode::Exclusive, Mode::Shared, Mode::Shared]), "{seen:?}");
+    assert!(
+        modes.eq([Mode::Exclusive, Mode::Shared, Mode::Shared]),
+        "{seen:?}"
+    );
     drop(reader);
     let writer = writer.acquire().await.unwrap();
-    assert!(later.iter_mut().all(|reader| reader.acquire().now_or_never().is_none()));
+    assert!(
+        later
+            .iter_mut()
+            .all(|reader| reader.acquire().now_or_never().is_none())
+    );
     drop(writer);
-    try_join_all(later.iter_mut().map(Ticket::acquire)).await.unwrap();
+    try_join_all(later.iter_mut().map(Ticket::acquire))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,11 +94,16 @@ async fn a_lease_is_revoked_from_one_reader_only() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let first = client.lock("r", TTL).shared().await.unwrap();
-    let id = client.admin().inspect("r").await.unwrap().holders()[0].id().to_owned();
+    let id = client.admin().inspect("r").await.unwrap().holders()[0]
+        .id()
+        .to_owned();
     let second = client.lock("r", TTL).shared().await.unwrap();
     settle().await;
     assert!(client.admin().revoke("r", &id, Handoff::Now).await.unwrap());
-    assert!(matches!(first.verify().await.kind(), Err(ErrorKind::Lost(_))));
+    assert!(matches!(
+        first.verify().await.kind(),
+        Err(ErrorKind::Lost(_))
+    ));
     assert_eq!(first.lost().await, LeaseLost::Revoked);
     second.release().await.unwrap();
 }

@@ -42,8 +42,10 @@ async fn c3_a_shutdown_right_after_a_loss_waits_for_the_release() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
-    let waker =
-        Arc::new(ShutsDown { client: redlock.clone(), had_to_wait: AtomicBool::new(false) });
+    let waker = Arc::new(ShutsDown {
+        client: redlock.clone(),
+        had_to_wait: AtomicBool::new(false),
+    });
     let mut lost = guard.lost();
     let context = waker.clone().into();
     let polled = Pin::new(&mut lost).poll(&mut Context::from_waker(&context));
@@ -125,7 +127,11 @@ async fn a_shutdown_ends_the_pause_between_two_rounds() {
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_the_pause_before_the_next_term() {
     let cluster = MemoryDeployment::new(3);
-    let redlock = patient(&cluster).retry_delay(6 * TTL).connect().await.unwrap();
+    let redlock = patient(&cluster)
+        .retry_delay(6 * TTL)
+        .connect()
+        .await
+        .unwrap();
     cluster.servers().for_each(|node| node.stop());
     let leader = redlock.clone();
     let term = tokio::spawn(async move { leader.lock("r", TTL).lead(async |_| ()).await });
@@ -150,7 +156,10 @@ async fn c3_waiters_end_at_once_and_guards_stay_until_they_are_dropped() {
     let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     let (shutdown, start) = (shut_down(&redlock, Duration::MAX), Instant::now());
     assert_eq!(ticket.acquire().await.kind(), Err(ErrorKind::ShutDown));
-    assert_eq!(redlock.lock("new", TTL).await.kind(), Err(ErrorKind::ShutDown));
+    assert_eq!(
+        redlock.lock("new", TTL).await.kind(),
+        Err(ErrorKind::ShutDown)
+    );
     assert_eq!(start.elapsed(), Duration::ZERO);
     sleep(3 * TTL).await;
     assert!(guard.is_held() && !shutdown.is_finished());
@@ -168,7 +177,10 @@ async fn l4_a_hung_or_dead_minority_is_not_waited_for_beyond_the_limit_and_is_no
     cluster.server(0).pause();
     cluster.server(1).stop();
     drop(guard);
-    assert_eq!(shut_down(&redlock, millis(50)).await.unwrap(), (true, millis(50)));
+    assert_eq!(
+        shut_down(&redlock, millis(50)).await.unwrap(),
+        (true, millis(50))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,7 +195,10 @@ async fn s3_at_the_limit_a_guard_is_notified_and_its_lease_expires() {
     assert_eq!(lost.await.unwrap(), LeaseLost::ShutDown);
     let told = Instant::now();
     let _next = other.lock("r", TTL).await.unwrap();
-    assert!(told < promised && promised <= Instant::now(), "the work has time to stop");
+    assert!(
+        told < promised && promised <= Instant::now(),
+        "the work has time to stop"
+    );
     assert!(told.elapsed() < TTL + millis(500));
 }
 
@@ -194,7 +209,10 @@ async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
     let guard = redlock.lock("r", TTL).await.unwrap();
     cluster.servers().for_each(|node| node.stop());
     drop(guard);
-    assert_eq!(shut_down(&redlock, millis(100)).await.unwrap(), (false, millis(100)));
+    assert_eq!(
+        shut_down(&redlock, millis(100)).await.unwrap(),
+        (false, millis(100))
+    );
     let (clean, took) = shut_down(&redlock, LIMIT).await.unwrap();
     assert!(clean && took < 2 * TTL, "{took:?}");
 }

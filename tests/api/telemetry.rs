@@ -42,7 +42,10 @@ async fn a_healthy_client_logs_at_debug_only() {
     let (listener, _guard) = Listener::listen();
     let redlock = client(&MemoryDeployment::new(3)).await;
     let first = redlock.lock("a", TTL).await.unwrap();
-    let (one, two) = (first.fencing_token(), redlock.lock("a", TTL).enqueue().await.unwrap());
+    let (one, two) = (
+        first.fencing_token(),
+        redlock.lock("a", TTL).enqueue().await.unwrap(),
+    );
     let third = redlock.lock("a", TTL).enqueue().await.unwrap();
     sleep(Duration::from_secs(4)).await;
     drop(third);
@@ -70,28 +73,61 @@ async fn a_healthy_client_logs_at_debug_only() {
     ];
     assert_eq!(names, expected);
     let events: Vec<_> = told.iter().filter(|told| !told.name().is_empty()).collect();
-    let [.., acquired, in_queue, behind, renewed, left, released, handed, _] = *events else {
+    let [
+        ..,
+        acquired,
+        in_queue,
+        behind,
+        renewed,
+        left,
+        released,
+        handed,
+        _,
+    ] = *events
+    else {
         panic!("{events:#?}");
     };
     assert_eq!(acquired.get("lock"), "a");
-    assert!(acquired.get("holder_id").contains(":web-1:"), "{acquired:?}");
+    assert!(
+        acquired.get("holder_id").contains(":web-1:"),
+        "{acquired:?}"
+    );
     assert_eq!(acquired.number("fencing_token"), one);
     assert_eq!(acquired.number("wait_ms"), 0);
-    assert!(!acquired.fields.contains_key("ticket"), "it never stood in the queue");
-    assert_eq!((in_queue.number("position"), behind.number("position")), (0, 1));
+    assert!(
+        !acquired.fields.contains_key("ticket"),
+        "it never stood in the queue"
+    );
+    assert_eq!(
+        (in_queue.number("position"), behind.number("position")),
+        (0, 1)
+    );
     assert!(in_queue.number("ticket") < behind.number("ticket"));
     // The margin is the validity minus a third of the ttl, rounded to an eighth of that third.
-    assert!((5800..6300).contains(&renewed.number("margin_ms")), "{renewed:?}");
+    assert!(
+        (5800..6300).contains(&renewed.number("margin_ms")),
+        "{renewed:?}"
+    );
     assert_eq!((left.number("position"), left.number("wait_ms")), (1, 4000));
-    assert_eq!((released.number("held_ms"), released.number("fencing_token")), (4000, one));
+    assert_eq!(
+        (released.number("held_ms"), released.number("fencing_token")),
+        (4000, one)
+    );
     assert_eq!(handed.number("wait_ms"), 4000);
     assert_eq!(handed.number("ticket"), in_queue.number("ticket"));
 
     let calls: Vec<_> = listener.spans();
-    let calls: Vec<_> =
-        calls.iter().map(|span| (span.get("call"), span.get("fencing_token"))).collect();
+    let calls: Vec<_> = calls
+        .iter()
+        .map(|span| (span.get("call"), span.get("fencing_token")))
+        .collect();
     let (first, second) = (one.to_string(), handed.number("fencing_token").to_string());
-    let expected = [("lock", &*first), ("enqueue", ""), ("enqueue", ""), ("acquire", &*second)];
+    let expected = [
+        ("lock", &*first),
+        ("enqueue", ""),
+        ("enqueue", ""),
+        ("acquire", &*second),
+    ];
     assert_eq!(calls, expected);
 }
 
@@ -127,12 +163,17 @@ async fn a_lost_lease_reports_which_nodes_failed_and_how_long_it_was_held() {
     assert_eq!(lost.get("faults"), faults);
     assert_eq!(lost.get("cause"), "it ran out before it was extended");
     assert!(lost.get("help").contains("`faults`"), "{lost:?}");
-    assert!((16_000..19_000).contains(&lost.number("held_ms")), "{lost:?}");
+    assert!(
+        (16_000..19_000).contains(&lost.number("held_ms")),
+        "{lost:?}"
+    );
     assert!(lost.number("overdue_ms") < 5, "{lost:?}");
     // Only the hung node's calls are logged. A node that is down would add an event for every call.
     let told = listener.told();
     let failed = told.iter().filter(|told| told.name() == "call failed");
-    let failed: BTreeSet<_> = failed.map(|told| (told.get("node"), told.get("error"))).collect();
+    let failed: BTreeSet<_> = failed
+        .map(|told| (told.get("node"), told.get("error")))
+        .collect();
     let hung = ("redis://memory-2:6379/0", "no reply in time");
     assert_eq!(failed, BTreeSet::from([hung]));
 }
@@ -157,7 +198,10 @@ async fn a_lease_that_was_lost_in_a_pause_reports_how_long_the_pause_was() {
     assert!(guard.lost().await == LeaseLost::Expired);
     let lost = listener.only("lease lost");
     assert_eq!(lost.get("faults"), "");
-    assert!((51_000..51_200).contains(&lost.number("overdue_ms")), "{lost:?}");
+    assert!(
+        (51_000..51_200).contains(&lost.number("overdue_ms")),
+        "{lost:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,8 +236,12 @@ async fn a_grant_that_nobody_polls_is_warned_of_once_a_minute() {
     drop(held);
     sleep(Duration::from_secs(20)).await;
     let told = listener.told();
-    let unpolled = told.iter().filter(|told| told.name() == "granted, but nobody took it");
-    let levels: Vec<_> = unpolled.map(|told| (&*told.level, told.number("granted_ms"))).collect();
+    let unpolled = told
+        .iter()
+        .filter(|told| told.name() == "granted, but nobody took it");
+    let levels: Vec<_> = unpolled
+        .map(|told| (&*told.level, told.number("granted_ms")))
+        .collect();
     assert_eq!(levels, [("WARN", 5000), ("DEBUG", 5000)]);
     drop((one, two));
 }
@@ -229,7 +277,10 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     }
     let warned = listener.only("locks are unavailable");
     assert_eq!((&*warned.level, warned.get("lock")), ("WARN", "a"));
-    assert!(warned.get("error").contains("redis://memory-2:6379/0"), "{warned:?}");
+    assert!(
+        warned.get("error").contains("redis://memory-2:6379/0"),
+        "{warned:?}"
+    );
     sleep(Duration::from_secs(60)).await;
     refused().await;
     let told = listener.told();
@@ -269,19 +320,30 @@ fn stops_after(work: impl AsyncFnOnce(FifoRedlock)) -> bool {
         work(client(&cluster).await).await;
     });
     drop(runtime);
-    listener.told().iter().any(|told| told.name() == "client stopped")
+    listener
+        .told()
+        .iter()
+        .any(|told| told.name() == "client stopped")
 }
 
 #[test]
 fn a_client_that_has_released_everything_ends_silently() {
     assert!(!stops_after(async |redlock| {
-        redlock.lock("a", TTL).await.unwrap().release().await.unwrap();
+        redlock
+            .lock("a", TTL)
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }));
     assert!(!stops_after(async |redlock| {
         drop(redlock.lock("a", TTL).await.unwrap());
         redlock.shutdown(TIMEOUT).await.unwrap();
     }));
-    assert!(stops_after(async |redlock| drop(redlock.lock("a", TTL).await.unwrap())));
+    assert!(stops_after(async |redlock| drop(
+        redlock.lock("a", TTL).await.unwrap()
+    )));
 }
 
 #[test]
@@ -289,14 +351,26 @@ fn a_client_that_ends_without_leaving_its_term_says_so() {
     for shuts_down in [false, true] {
         let (listener, _listening) = Listener::listen();
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-            let memory = MemoryDeployment::replicated(redlock_fifo::testing::Topology::Address);
-            let redlock = FifoRedlock::builder().memory(&memory).connect().await.unwrap();
-            if shuts_down {
-                redlock.shutdown(TTL).await.unwrap();
-            }
-        });
-        let has_warned = listener.names().iter().any(|it| it == "client ended without leaving");
+        runtime
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(async {
+                let memory = MemoryDeployment::replicated(redlock_fifo::testing::Topology::Address);
+                let redlock = FifoRedlock::builder()
+                    .memory(&memory)
+                    .connect()
+                    .await
+                    .unwrap();
+                if shuts_down {
+                    redlock.shutdown(TTL).await.unwrap();
+                }
+            });
+        let has_warned = listener
+            .names()
+            .iter()
+            .any(|it| it == "client ended without leaving");
         assert_eq!(has_warned, !shuts_down);
     }
 }

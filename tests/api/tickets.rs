@@ -26,7 +26,13 @@ async fn positions_come_at_every_change() {
     }
     let positions = tokio::spawn(line[5].positions().collect::<Vec<_>>());
     for mut ticket in line {
-        ticket.acquire().await.unwrap().run(async |_| sleep(millis(300)).await).await.unwrap();
+        ticket
+            .acquire()
+            .await
+            .unwrap()
+            .run(async |_| sleep(millis(300)).await)
+            .await
+            .unwrap();
     }
     assert_eq!(positions.await.unwrap(), [4, 3, 2, 1, 0]);
 }
@@ -47,16 +53,26 @@ async fn c2_an_acquire_that_is_dropped_keeps_the_place() {
     settle().await;
     assert_pending!(later.poll());
     guard.release().await.unwrap();
-    assert!(matches!(ticket.acquire().await.kind(), Err(ErrorKind::InvalidArgument(_))));
+    assert!(matches!(
+        ticket.acquire().await.kind(),
+        Err(ErrorKind::InvalidArgument(_))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
     for latencies in [[2, 2, 2], [2, 10, 30]] {
         for (polled, handed_off) in [(false, false), (false, true), (true, false), (true, true)] {
-            for unpolled in (196..226).step_by(2).chain((240..700).step_by(31)).map(millis) {
+            for unpolled in (196..226)
+                .step_by(2)
+                .chain((240..700).step_by(31))
+                .map(millis)
+            {
                 let redlock = with_defaults(&nodes(&latencies)).await;
-                let held = redlock.lock(if handed_off { "r" } else { "other" }, TTL).await.unwrap();
+                let held = redlock
+                    .lock(if handed_off { "r" } else { "other" }, TTL)
+                    .await
+                    .unwrap();
                 let mut ticket = redlock.lock("r", millis(200)).enqueue().await.unwrap();
                 drop(held);
                 sleep(unpolled).await;
@@ -64,7 +80,11 @@ async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
                     continue;
                 }
                 let left = ticket.leave().await;
-                assert_eq!(left, Ok(()), "{latencies:?}, {polled}, {handed_off}, {unpolled:?}");
+                assert_eq!(
+                    left,
+                    Ok(()),
+                    "{latencies:?}, {polled}, {handed_off}, {unpolled:?}"
+                );
             }
         }
     }
@@ -76,7 +96,9 @@ async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
     let redlock = client(&cluster).await;
     let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     settle().await;
-    cluster.servers().for_each(|node| node.set_latency(millis(100)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_latency(millis(100)));
     // Nobody takes the grant, so the client gives up its votes. The ticket leaves before that
     // release reaches any node.
     sleep(EPHEMERAL + millis(1)).await;
@@ -150,7 +172,10 @@ async fn f1_c4_a_ticket_whose_call_was_left_unpolled_is_in_the_queue() {
     assert!((&mut enqueue).now_or_never().is_none());
     sleep(millis(7000)).await;
     let mut ticket = enqueue.await.unwrap();
-    assert!(two.try_lock("r", TTL).await.unwrap().is_none(), "it asked later");
+    assert!(
+        two.try_lock("r", TTL).await.unwrap().is_none(),
+        "it asked later"
+    );
     ticket.acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -207,8 +232,11 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
     for part in [60, 84, 96] {
         for phase in (0..50).step_by(7) {
             let cluster = nodes(&[2; 3]);
-            let (one, two, three) =
-                (client(&cluster).await, client(&cluster).await, client(&cluster).await);
+            let (one, two, three) = (
+                client(&cluster).await,
+                client(&cluster).await,
+                client(&cluster).await,
+            );
             let held = two.lock("r", TTL).await.unwrap();
             let ahead = two.clone();
             tokio::spawn(async move { drop(ahead.lock("r", TTL).await) });
@@ -241,10 +269,19 @@ async fn f2_a_ticket_that_nobody_awaits_is_back_in_the_queue_after_an_outage() {
     sleep(TTL).await;
     (0..2).for_each(|node| cluster.server(node).resume());
     sleep(TTL).await;
-    assert_eq!(redlock.admin().inspect("r").await.unwrap().waiters().len(), 1);
+    assert_eq!(
+        redlock.admin().inspect("r").await.unwrap().waiters().len(),
+        1
+    );
     drop(held);
     sleep(TTL / 10).await;
-    drop(ticket.acquire().now_or_never().expect("its turn has come").unwrap());
+    drop(
+        ticket
+            .acquire()
+            .now_or_never()
+            .expect("its turn has come")
+            .unwrap(),
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -254,12 +291,20 @@ async fn enqueue_fails_if_the_quorum_is_lost_before_it_records_the_ticket() {
     let_node_1_run_ahead(&cluster).await;
     cluster.server(2).stop();
     lengthen(&cluster, millis(100));
-    let asks = tokio::spawn(redlock.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue());
+    let asks = tokio::spawn(
+        redlock
+            .lock("r", TTL)
+            .wait_timeout(Duration::ZERO)
+            .enqueue(),
+    );
     sleep(millis(120)).await;
     assert!(!asks.is_finished(), "it writes its number back");
     cluster.server(0).stop();
     let outcome = timeout(secs(1), asks).await.unwrap().unwrap();
-    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{outcome:?}"
+    );
 }
 
 /// The nodes confirmed a release when the ticket first stood aside. That confirmation must not
@@ -267,7 +312,12 @@ async fn enqueue_fails_if_the_quorum_is_lost_before_it_records_the_ticket() {
 #[tokio::test(start_paused = true)]
 async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
     let cluster = MemoryDeployment::new(3);
-    let mut ticket = client(&cluster).await.lock("r", secs(1)).enqueue().await.unwrap();
+    let mut ticket = client(&cluster)
+        .await
+        .lock("r", secs(1))
+        .enqueue()
+        .await
+        .unwrap();
     sleep(millis(1500)).await;
     cluster.servers().for_each(|node| node.pause());
     let turn = tokio::spawn(async move { ticket.acquire().await });
@@ -275,19 +325,33 @@ async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
     tokio::time::advance(secs(4)).await;
     sleep(millis(20)).await;
     cluster.servers().for_each(|node| node.resume());
-    drop(timeout(secs(2), turn).await.expect("the nodes are back").unwrap().unwrap());
+    drop(
+        timeout(secs(2), turn)
+            .await
+            .expect("the nodes are back")
+            .unwrap()
+            .unwrap(),
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn c4_an_enqueue_that_is_not_polled_until_its_limit_fails_and_blames_no_node() {
     let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    let request = redlock.lock("r", Duration::from_secs(10)).wait_timeout(Duration::from_secs(1));
+    let request = redlock
+        .lock("r", Duration::from_secs(10))
+        .wait_timeout(Duration::from_secs(1));
     let mut enqueue = Box::pin(request.enqueue());
     assert!((&mut enqueue).now_or_never().is_none());
     sleep(Duration::from_secs(10)).await;
     let error = enqueue.await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::NoQuorum { .. }), "{error}");
-    assert!(error.to_string().contains("the request's time limit ended"), "{error}");
+    assert!(
+        matches!(error.kind(), ErrorKind::NoQuorum { .. }),
+        "{error}"
+    );
+    assert!(
+        error.to_string().contains("the request's time limit ended"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -295,10 +359,23 @@ async fn a_ticket_has_the_options_of_its_request() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let held = client.lock("pants", TTL).await.unwrap();
-    let mut late = client.lock("pants", TTL).wait_timeout(millis(1500)).enqueue().await.unwrap();
-    let mut next = client.lock("pants", TTL).max_hold(millis(1500)).enqueue().await.unwrap();
+    let mut late = client
+        .lock("pants", TTL)
+        .wait_timeout(millis(1500))
+        .enqueue()
+        .await
+        .unwrap();
+    let mut next = client
+        .lock("pants", TTL)
+        .max_hold(millis(1500))
+        .enqueue()
+        .await
+        .unwrap();
     let start = Instant::now();
-    assert!(matches!(late.acquire().await.kind(), Err(ErrorKind::TimedOut { .. })));
+    assert!(matches!(
+        late.acquire().await.kind(),
+        Err(ErrorKind::TimedOut { .. })
+    ));
     assert!(start.elapsed() < TTL / 2, "{:?}", start.elapsed());
 
     held.release().await.unwrap();
@@ -310,28 +387,54 @@ async fn a_ticket_has_the_options_of_its_request() {
 async fn an_attempt_and_work_have_the_options_of_their_request() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
-    let once = client.lock("pants", TTL).max_hold(millis(1500)).try_acquire();
+    let once = client
+        .lock("pants", TTL)
+        .max_hold(millis(1500))
+        .try_acquire();
     let held = once.await.unwrap().expect("it is free");
-    assert!(client.lock("pants", TTL).try_acquire().await.unwrap().is_none());
+    assert!(
+        client
+            .lock("pants", TTL)
+            .try_acquire()
+            .await
+            .unwrap()
+            .is_none()
+    );
     assert_eq!(held.lost().await, LeaseLost::MaxHold);
 
-    let work = client.lock("pants", TTL).wait_forever().run(async |guard| guard.fencing_token());
+    let work = client
+        .lock("pants", TTL)
+        .wait_forever()
+        .run(async |guard| guard.fencing_token());
     assert!(work.await.unwrap() > held.fencing_token());
     let endless = async |_| std::future::pending::<()>().await;
-    let work = client.lock("pants", TTL).max_hold(millis(1500)).run(endless);
+    let work = client
+        .lock("pants", TTL)
+        .max_hold(millis(1500))
+        .run(endless);
     assert_eq!(work.await.kind(), Err(ErrorKind::Lost(LeaseLost::MaxHold)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_for_as_long_as_the_client_is_configured_to() {
     let cluster = MemoryDeployment::new(3);
-    let client =
-        FifoRedlock::builder().memory(&cluster).wait_timeout(millis(1500)).connect().await.unwrap();
+    let client = FifoRedlock::builder()
+        .memory(&cluster)
+        .wait_timeout(millis(1500))
+        .connect()
+        .await
+        .unwrap();
     let _held = client.lock("pants", TTL).await.unwrap();
     let start = Instant::now();
-    assert!(matches!(client.lock("pants", TTL).await.kind(), Err(ErrorKind::TimedOut { .. })));
+    assert!(matches!(
+        client.lock("pants", TTL).await.kind(),
+        Err(ErrorKind::TimedOut { .. })
+    ));
     let mut ticket = client.lock("pants", TTL).enqueue().await.unwrap();
-    assert!(matches!(ticket.acquire().await.kind(), Err(ErrorKind::TimedOut { .. })));
+    assert!(matches!(
+        ticket.acquire().await.kind(),
+        Err(ErrorKind::TimedOut { .. })
+    ));
     assert!(start.elapsed() < TTL / 2, "{:?}", start.elapsed());
 }
 
@@ -345,7 +448,11 @@ async fn f7_c2_the_ticket_for_a_permit_reports_its_position_and_keeps_its_place(
     assert_eq!((first.position(), second.position()), (0, 1));
     let mut positions = second.positions();
     assert_eq!(positions.next().await, Some(1));
-    assert!(tokio::time::timeout(Duration::from_millis(50), first.acquire()).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(50), first.acquire())
+            .await
+            .is_err()
+    );
     drop(held);
     let permit = tokio::select! {
         biased;

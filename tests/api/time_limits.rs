@@ -37,7 +37,10 @@ async fn f2_a_waiter_still_gives_up_in_a_stalled_queue() {
     let redlock = with_defaults(&nodes(&[2; 3])).await;
     let (_holder, asked) = (redlock.lock("r", TTL).await.unwrap(), Instant::now());
     for outcome in join_all((0..300).map(|_| redlock.lock("r", secs(1)))).await {
-        assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+        assert!(
+            matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
+            "{outcome:?}"
+        );
     }
     assert!(asked.elapsed() < secs(13), "{:?}", asked.elapsed());
 }
@@ -67,20 +70,32 @@ async fn l1_a_short_outage_at_the_time_limit_fails_nobody() {
         cluster.server(0).resume();
     };
     let (outcomes, ()) = tokio::join!(join_all(callers.map(tokio::spawn)), outage);
-    outcomes.into_iter().for_each(|outcome| outcome.unwrap().unwrap());
+    outcomes
+        .into_iter()
+        .for_each(|outcome| outcome.unwrap().unwrap());
 }
 
 /// Nothing else runs while the clock advances, as in a process that is stopped.
 #[tokio::test(start_paused = true)]
 async fn a_stall_does_not_make_a_free_lock_look_taken() {
-    for (stall, after) in [(1100, 0), (1100, 1), (1100, 3), (20_000, 0), (20_000, 1), (20_000, 3)] {
+    for (stall, after) in [
+        (1100, 0),
+        (1100, 1),
+        (1100, 3),
+        (20_000, 0),
+        (20_000, 1),
+        (20_000, 3),
+    ] {
         for request in kinds(&with_defaults(&nodes(&[4; 3])).await) {
             let mut attempt = task::spawn(request.try_acquire());
             assert_pending!(attempt.poll());
             sleep(millis(after)).await;
             advance(millis(stall)).await;
             let outcome = attempt.await;
-            assert!(!matches!(outcome, Ok(None)), "a stall of {stall} ms after {after} ms");
+            assert!(
+                !matches!(outcome, Ok(None)),
+                "a stall of {stall} ms after {after} ms"
+            );
             if let Ok(Some(guard)) = outcome {
                 guard.release().await.unwrap();
             }
@@ -104,12 +119,22 @@ async fn a_free_lock_is_not_reported_as_busy_if_the_limit_ends_before_the_replie
     let redlock = client(&nodes(&[20; 3])).await;
     for request in kinds(&redlock) {
         let outcome = request.wait_timeout(millis(5)).await;
-        assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+        assert!(
+            matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+            "{outcome:?}"
+        );
         sleep(TTL).await;
     }
 
-    let outcome = redlock.lock("r", TTL).wait_timeout(millis(5)).enqueue().await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+    let outcome = redlock
+        .lock("r", TTL)
+        .wait_timeout(millis(5))
+        .enqueue()
+        .await;
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,9 +146,16 @@ async fn s10_a_hold_that_cannot_be_stored_is_not_reported_as_a_busy_lock() {
         deployment.server(1).pause();
 
         let request = kinds(&redlock).into_iter().nth(kind).unwrap();
-        let error = request.min_hold(secs(60)).wait_timeout(secs(5)).await.unwrap_err();
+        let error = request
+            .min_hold(secs(60))
+            .wait_timeout(secs(5))
+            .await
+            .unwrap_err();
 
-        assert!(matches!(error.kind(), ErrorKind::NoQuorum { .. }), "{error}");
+        assert!(
+            matches!(error.kind(), ErrorKind::NoQuorum { .. }),
+            "{error}"
+        );
         assert!(error.to_string().contains("min_hold"), "{error}");
     }
 }

@@ -133,7 +133,9 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
 #[tokio::test(start_paused = true)]
 async fn l1_a_clock_that_is_centuries_ahead_sets_no_counter() {
     let cluster = MemoryDeployment::new(3);
-    cluster.server(2).set_clock_forward(secs(150 * 365 * 86_400));
+    cluster
+        .server(2)
+        .set_clock_forward(secs(150 * 365 * 86_400));
     sleep(secs(100)).await;
     cluster.server(1).stop();
     let redlock = client(&cluster).await;
@@ -155,7 +157,11 @@ async fn s2_tokens_do_not_follow_one_clock_that_is_far_ahead() {
     cluster.server(0).set_clock_forward(secs(3600));
     let second = token().await;
     assert!(second - first < 1_000_000, "{first}, then {second}");
-    assert!(redlock.health().to_string().contains("clock is far ahead"), "{}", redlock.health());
+    assert!(
+        redlock.health().to_string().contains("clock is far ahead"),
+        "{}",
+        redlock.health()
+    );
 
     // Without a majority of other clocks, nobody can tell which one is wrong.
     cluster.server(2).stop();
@@ -165,5 +171,9 @@ async fn s2_tokens_do_not_follow_one_clock_that_is_far_ahead() {
 /// Moves the third server's clock by `seconds`, back if negative.
 fn shift_clock(memory: &MemoryDeployment, seconds: i64) {
     let (server, step) = (memory.server(2), secs(seconds.unsigned_abs()));
-    if seconds < 0 { server.set_clock_back(step) } else { server.set_clock_forward(step) }
+    if seconds < 0 {
+        server.set_clock_back(step)
+    } else {
+        server.set_clock_forward(step)
+    }
 }

@@ -26,7 +26,9 @@ where
     for _ in 0..100 {
         let mut tries = JoinSet::new();
         for client in &clients {
-            cluster.servers().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
+            cluster
+                .servers()
+                .for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
             tries.spawn(attempt(client.clone()));
             settle().await;
         }
@@ -98,7 +100,10 @@ async fn l4_try_lock_does_not_wait_for_a_grace() {
                 sleep(millis(46)).await;
             }
             let start = Instant::now();
-            let out = one.try_lock("r", millis(10_000)).await.map(|guard| guard.is_some());
+            let out = one
+                .try_lock("r", millis(10_000))
+                .await
+                .map(|guard| guard.is_some());
             assert!(
                 start.elapsed() < millis(1000),
                 "{latencies:?} poll {poll} ms: {:?} {:?}",
@@ -158,7 +163,10 @@ async fn split_attempts(busy: usize) -> Duration {
     let cluster = MemoryDeployment::new(3);
     let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     cluster.server(2).pause();
-    let _others = (held(&one, busy, 10_000).await, one.try_lock("mine", TTL).await);
+    let _others = (
+        held(&one, busy, 10_000).await,
+        one.try_lock("mine", TTL).await,
+    );
     sleep(millis(10)).await;
     let attempt = |redlock: FifoRedlock| {
         tokio::spawn(async move {
@@ -180,7 +188,10 @@ async fn split_attempts(busy: usize) -> Duration {
 async fn l4_a_split_vote_beside_a_hung_node_costs_one_node_timeout_per_wave() {
     for busy in [0, 20, 100, 500] {
         let took = split_attempts(busy).await;
-        assert!(took < millis(500) * waves(busy) + millis(100), "beside {busy} others: {took:?}");
+        assert!(
+            took < millis(500) * waves(busy) + millis(100),
+            "beside {busy} others: {took:?}"
+        );
     }
 }
 

@@ -106,7 +106,9 @@ fn work_may_borrow_and_be_sent() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let total = runtime.block_on(async {
         let client = FifoRedlock::in_memory(1);
-        tokio::spawn(work(client, Vec::new())).await.expect("no panic")
+        tokio::spawn(work(client, Vec::new()))
+            .await
+            .expect("no panic")
     });
     assert_eq!(total.len(), 1);
 }
@@ -115,7 +117,10 @@ fn work_may_borrow_and_be_sent() {
 async fn the_errors_of_connect_lock_and_shutdown_convert() -> Result<(), redlock_fifo::Error> {
     let cluster = redlock_fifo::testing::MemoryDeployment::new(1);
     let (redlock, ttl) = (
-        redlock_fifo::FifoRedlock::builder().memory(&cluster).connect().await?,
+        redlock_fifo::FifoRedlock::builder()
+            .memory(&cluster)
+            .connect()
+            .await?,
         std::time::Duration::from_secs(1),
     );
     redlock.lock("r", ttl).await?.release().await?;
@@ -129,7 +134,10 @@ async fn a_loop_of_calls_that_fail_at_once_lets_other_tasks_run() {
     let redlock = redlock_fifo::FifoRedlock::in_memory(1);
     let other = tokio::spawn(async {});
     for _ in 0..1000 {
-        redlock.lock("", std::time::Duration::ZERO).await.unwrap_err();
+        redlock
+            .lock("", std::time::Duration::ZERO)
+            .await
+            .unwrap_err();
     }
     assert!(other.is_finished());
 }

@@ -32,12 +32,34 @@ async fn every_kind_of_request_supports_every_way_to_run() {
     let redlock = client(&cluster).await;
     for way in 0..5 {
         for request in kinds(&redlock) {
-            let request = request.label("job").max_hold(TTL).auto_extend(false).wait_timeout(TTL);
+            let request = request
+                .label("job")
+                .max_hold(TTL)
+                .auto_extend(false)
+                .wait_timeout(TTL);
             let work = async |lease: redlock_fifo::Lease| assert!(lease.is_held());
             let ended = match way {
                 0 => request.await.unwrap().run(work).await,
-                1 => request.try_acquire().await.unwrap().unwrap().run(work).await,
-                2 => request.enqueue().await.unwrap().acquire().await.unwrap().run(work).await,
+                1 => {
+                    request
+                        .try_acquire()
+                        .await
+                        .unwrap()
+                        .unwrap()
+                        .run(work)
+                        .await
+                }
+                2 => {
+                    request
+                        .enqueue()
+                        .await
+                        .unwrap()
+                        .acquire()
+                        .await
+                        .unwrap()
+                        .run(work)
+                        .await
+                }
                 3 => request.run(work).await,
                 _ => request.lead(work).await,
             };
@@ -50,7 +72,11 @@ async fn every_kind_of_request_supports_every_way_to_run() {
 #[tokio::test(start_paused = true)]
 async fn s3_work_of_every_kind_stops_with_its_lease_and_the_error_names_the_lock() {
     let cluster = MemoryDeployment::new(3);
-    let redlock = patient(&cluster).key_prefix("app:").connect().await.unwrap();
+    let redlock = patient(&cluster)
+        .key_prefix("app:")
+        .connect()
+        .await
+        .unwrap();
     for request in kinds(&redlock) {
         let work = async |_| {
             cluster.servers().for_each(|node| node.forget("r"));
@@ -77,7 +103,10 @@ async fn a_lease_watches_the_lock_and_does_not_keep_it() {
     );
     assert!(lease.is_held());
     drop(guard);
-    assert_eq!((lease.is_held(), lease.lost().await), (false, LeaseLost::Released));
+    assert_eq!(
+        (lease.is_held(), lease.lost().await),
+        (false, LeaseLost::Released)
+    );
     assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
 }
 
@@ -93,7 +122,10 @@ async fn a_value_survives_a_loss_that_only_the_release_finds() {
 
     let guard = redlock.lock("r", TTL).await.unwrap();
     assert_eq!(guard.while_held(work()).await, Ok("receipt"));
-    assert_eq!(guard.release().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::QuorumLost));
+    assert_eq!(
+        guard.release().await.unwrap_err().kind(),
+        &ErrorKind::Lost(LeaseLost::QuorumLost)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,30 +135,47 @@ async fn s3_work_that_blocks_past_its_lease_and_returns_is_reported() {
     let block = async |_| assert!(advance(millis(500)).now_or_never().is_none());
     let request = || redlock.lock("r", millis(200));
     for outcome in [request().run(block).await, request().lead(block).await] {
-        assert_eq!(outcome.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Expired));
+        assert_eq!(
+            outcome.unwrap_err().kind(),
+            &ErrorKind::Lost(LeaseLost::Expired)
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_takes_the_options_of_its_request() {
     let cluster = MemoryDeployment::new(3);
-    let redlock =
-        patient(&cluster).max_hold(secs(4)).wait_timeout(secs(1)).connect().await.unwrap();
+    let redlock = patient(&cluster)
+        .max_hold(secs(4))
+        .wait_timeout(secs(1))
+        .connect()
+        .await
+        .unwrap();
     let terms = AtomicU32::new(0);
     let work = async |_| {
         terms.fetch_add(1, Ordering::Relaxed);
         pending::<()>().await;
     };
-    for (request, expected) in
-        [(redlock.lock("r", TTL), 3), (redlock.lock("r", TTL).max_hold(None), 1)]
-    {
+    for (request, expected) in [
+        (redlock.lock("r", TTL), 3),
+        (redlock.lock("r", TTL).max_hold(None), 1),
+    ] {
         assert!(timeout(secs(10), request.lead(work)).await.is_err());
         assert_eq!(terms.swap(0, Ordering::Relaxed), expected);
     }
     // Only the request's own time limit ends the candidacy.
     let _leader = redlock.lock("r", TTL).max_hold(None).await.unwrap();
-    assert!(timeout(secs(60), redlock.lock("r", TTL).lead(work)).await.is_err());
-    let error = redlock.lock("r", TTL).wait_timeout(secs(2)).lead(work).await.unwrap_err();
+    assert!(
+        timeout(secs(60), redlock.lock("r", TTL).lead(work))
+            .await
+            .is_err()
+    );
+    let error = redlock
+        .lock("r", TTL)
+        .wait_timeout(secs(2))
+        .lead(work)
+        .await
+        .unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::TimedOut { .. }));
 }
 
@@ -148,17 +197,33 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
     sleep(secs(1)).await;
 
     let (began, meanwhile) = (Instant::now(), async {
-        assert_eq!(idle.await.unwrap().unwrap_err().kind(), &ErrorKind::ShutDown);
-        assert_eq!(redlock.lock("free", TTL).await.unwrap_err().kind(), &ErrorKind::ShutDown);
+        assert_eq!(
+            idle.await.unwrap().unwrap_err().kind(),
+            &ErrorKind::ShutDown
+        );
+        assert_eq!(
+            redlock.lock("free", TTL).await.unwrap_err().kind(),
+            &ErrorKind::ShutDown
+        );
         sleep(secs(3)).await;
         drop(busy);
     });
-    assert_eq!(tokio::join!(redlock.shutdown(secs(25)), meanwhile).0, Ok(()));
+    assert_eq!(
+        tokio::join!(redlock.shutdown(secs(25)), meanwhile).0,
+        Ok(())
+    );
     assert!(began.elapsed() < secs(6));
-    join_all(jobs).await.into_iter().for_each(|job| job.unwrap().unwrap().unwrap());
+    join_all(jobs)
+        .await
+        .into_iter()
+        .for_each(|job| job.unwrap().unwrap().unwrap());
 
     // After a shutdown, even work under a lease is refused.
-    let late = other.lock("a", TTL).run(|_| redlock.lock("free", TTL)).await.unwrap();
+    let late = other
+        .lock("a", TTL)
+        .run(|_| redlock.lock("free", TTL))
+        .await
+        .unwrap();
     assert_eq!(late.unwrap_err().kind(), &ErrorKind::ShutDown);
     assert_no_residue(&cluster, &[&other]).await;
 }
@@ -169,19 +234,39 @@ async fn a_shutdown_that_runs_out_of_time_names_what_is_held_and_ends_what_waits
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let _busy = other.lock("busy", TTL).await.unwrap();
     let inner = redlock.clone();
-    let job = tokio::spawn(redlock.lock("job", TTL).run(move |_| inner.lock("busy", TTL)));
+    let job = tokio::spawn(
+        redlock
+            .lock("job", TTL)
+            .run(move |_| inner.lock("busy", TTL)),
+    );
     sleep(secs(1)).await;
-    assert_eq!(redlock.shutdown(secs(2)).await.unwrap_err().names(), ["job"]);
-    assert_eq!(job.await.unwrap().unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::ShutDown));
+    assert_eq!(
+        redlock.shutdown(secs(2)).await.unwrap_err().names(),
+        ["job"]
+    );
+    assert_eq!(
+        job.await.unwrap().unwrap_err().kind(),
+        &ErrorKind::Lost(LeaseLost::ShutDown)
+    );
     sleep(secs(1)).await;
-    assert!(other.admin().inspect("busy").await.unwrap().waiters().is_empty());
+    assert!(
+        other
+            .admin()
+            .inspect("busy")
+            .await
+            .unwrap()
+            .waiters()
+            .is_empty()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn s2_one_token_serves_all_names_of_a_guard() {
     let cluster = nodes(&[1; 3]);
     // The counter of "a" runs ahead of the clocks, so the two names get different tokens.
-    cluster.servers().for_each(|node| node.set_clock_forward(secs(20)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_clock_forward(secs(20)));
     let earlier = client(&cluster)
         .await
         .lock("a", TTL)
@@ -189,7 +274,9 @@ async fn s2_one_token_serves_all_names_of_a_guard() {
         .await
         .unwrap();
     sleep(secs(1)).await;
-    cluster.servers().for_each(|node| node.set_clock_back(secs(20)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_clock_back(secs(20)));
 
     let redlock = client(&cluster).await;
     let both = redlock.lock_all(["a", "b"], TTL).await.unwrap();
@@ -199,14 +286,25 @@ async fn s2_one_token_serves_all_names_of_a_guard() {
     for node in cluster.servers() {
         node.command(&["DEL", "b"]).unwrap();
     }
-    assert!(client(&cluster).await.lock("b", TTL).await.unwrap().fencing_token() > token);
+    assert!(
+        client(&cluster)
+            .await
+            .lock("b", TTL)
+            .await
+            .unwrap()
+            .fencing_token()
+            > token
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn c2_a_ticket_for_several_names_keeps_its_places_across_cancelled_waits() {
     let cluster = nodes(&[1; 3]);
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
-    let (a, b) = (other.lock("a", TTL).await.unwrap(), other.lock("b", TTL).await.unwrap());
+    let (a, b) = (
+        other.lock("a", TTL).await.unwrap(),
+        other.lock("b", TTL).await.unwrap(),
+    );
     let mut ticket = redlock.lock_all(["b", "a"], TTL).enqueue().await.unwrap();
     let behind_a = tokio::spawn(other.lock("a", TTL));
     drop(a);
@@ -231,7 +329,10 @@ async fn c4_a_ticket_for_several_names_that_lies_unused_blocks_nobody() {
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
     let a = other.lock("a", TTL).wait_timeout(secs(6)).await.unwrap();
     drop(b);
-    assert!(timeout(secs(3), ticket.acquire()).await.is_err(), "`a` is another's");
+    assert!(
+        timeout(secs(3), ticket.acquire()).await.is_err(),
+        "`a` is another's"
+    );
     drop(a);
     ticket.acquire().await.unwrap().release().await.unwrap();
 
@@ -245,7 +346,10 @@ async fn c4_a_ticket_for_several_names_that_lies_unused_blocks_nobody() {
 #[tokio::test(start_paused = true)]
 async fn s3_work_takes_no_step_after_its_lease_even_if_no_timer_has_fired() {
     let redlock = FifoRedlock::in_memory(3);
-    for request in [redlock.lock("r", millis(200)), redlock.lock_all(["a", "b"], millis(200))] {
+    for request in [
+        redlock.lock("r", millis(200)),
+        redlock.lock_all(["a", "b"], millis(200)),
+    ] {
         let work = async |_| {
             // This advances the clock and yields once, like work that has blocked its thread.
             let mut has_blocked = false;
@@ -261,7 +365,10 @@ async fn s3_work_takes_no_step_after_its_lease_even_if_no_timer_has_fired() {
             panic!("the work went on");
         };
         let outcome = tokio::spawn(request.run(work)).await.unwrap();
-        assert_eq!(outcome.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Expired));
+        assert_eq!(
+            outcome.unwrap_err().kind(),
+            &ErrorKind::Lost(LeaseLost::Expired)
+        );
     }
 }
 
@@ -270,8 +377,12 @@ async fn c2_a_ticket_for_several_names_is_served_by_waits_shorter_than_a_round_t
     let cluster = nodes(&[30; 3]);
     let redlock = client(&cluster).await;
     for limit in [TTL, secs(0)] {
-        let mut ticket =
-            redlock.lock_all(["a", "b"], TTL).wait_timeout(limit).enqueue().await.unwrap();
+        let mut ticket = redlock
+            .lock_all(["a", "b"], TTL)
+            .wait_timeout(limit)
+            .enqueue()
+            .await
+            .unwrap();
         let waits = async {
             loop {
                 if let Ok(guard) = timeout(millis(20), ticket.acquire()).await {
@@ -279,20 +390,32 @@ async fn c2_a_ticket_for_several_names_is_served_by_waits_shorter_than_a_round_t
                 }
             }
         };
-        timeout(secs(1), waits).await.unwrap().unwrap().release().await.unwrap();
+        timeout(secs(1), waits)
+            .await
+            .unwrap()
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_serves_the_requests_that_work_polls_wherever_they_were_made() {
     let redlock = FifoRedlock::in_memory(3);
-    let (guard, inner) = (redlock.lock("a", TTL).await.unwrap(), redlock.lock("b", TTL));
+    let (guard, inner) = (
+        redlock.lock("a", TTL).await.unwrap(),
+        redlock.lock("b", TTL),
+    );
     let work = guard.run(|_| async {
         drop(inner.await.unwrap());
         tokio::spawn(redlock.lock("c", TTL)).await.unwrap()
     });
     let (stopped, spawned) = tokio::join!(redlock.shutdown(TTL), work);
-    assert_eq!((stopped, spawned.unwrap().unwrap_err().kind()), (Ok(()), &ErrorKind::ShutDown));
+    assert_eq!(
+        (stopped, spawned.unwrap().unwrap_err().kind()),
+        (Ok(()), &ErrorKind::ShutDown)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -304,15 +427,27 @@ async fn c5_a_shutdown_releases_the_names_that_a_call_has_got_so_far() {
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
     assert_eq!(redlock.shutdown(secs(1)).await, Ok(()));
     assert!(other.try_lock("a", TTL).await.unwrap().is_some());
-    assert_eq!(ticket.acquire().await.unwrap_err().kind(), &ErrorKind::ShutDown);
+    assert_eq!(
+        ticket.acquire().await.unwrap_err().kind(),
+        &ErrorKind::ShutDown
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lasting_refusal_ends_an_election() {
     let cluster = MemoryDeployment::new(1);
-    cluster.server(0).command(&["SET", "r", "another program's"]).unwrap();
+    cluster
+        .server(0)
+        .command(&["SET", "r", "another program's"])
+        .unwrap();
     let election = client(&cluster).await.lock("r", TTL).lead(async |_| ());
-    assert!(!timeout(TTL, election).await.unwrap().unwrap_err().is_retryable());
+    assert!(
+        !timeout(TTL, election)
+            .await
+            .unwrap()
+            .unwrap_err()
+            .is_retryable()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -334,7 +469,11 @@ async fn a_leader_steps_down_when_the_lease_is_lost_and_leads_again() {
     assert!(terms.is_sorted_by(|one, next| one < next), "{terms:?}");
     // `lead` also works in a spawned task, as it would run beside a server.
     let other = client.clone();
-    let lead =
-        async move { other.lock("leader", TTL).lead(async |term| term.fencing_token()).await };
+    let lead = async move {
+        other
+            .lock("leader", TTL)
+            .lead(async |term| term.fencing_token())
+            .await
+    };
     assert!(tokio::spawn(lead).await.unwrap().unwrap() > terms[2]);
 }

@@ -29,8 +29,13 @@ fn servers() -> Vec<Server> {
 }
 
 async fn client(servers: &[Server]) -> FifoRedlock {
-    let builder = FifoRedlock::builder().fifo_retry_count(None).node_timeout(TTL / 3);
-    let client = builder.nodes(servers.iter().map(Server::url)).connect().await;
+    let builder = FifoRedlock::builder()
+        .fifo_retry_count(None)
+        .node_timeout(TTL / 3);
+    let client = builder
+        .nodes(servers.iter().map(Server::url))
+        .connect()
+        .await;
     client.expect("connected")
 }
 
@@ -49,7 +54,10 @@ async fn settled(servers: &[Server], locked: bool) -> Vec<Option<String>> {
         if values[0].is_some() == locked && values.iter().all(|value| *value == values[0]) {
             return values;
         }
-        assert!(Instant::now() < deadline, "still not the same on all: {values:?}");
+        assert!(
+            Instant::now() < deadline,
+            "still not the same on all: {values:?}"
+        );
         sleep(Duration::from_millis(2)).await;
     }
 }
@@ -91,12 +99,20 @@ async fn it_excludes_us(package: Package) {
     let mut ticket = redlock.lock(NAME, TTL).enqueue().await.unwrap();
     assert_eq!(values(&servers), theirs, "we took nothing of theirs");
     let inspection = redlock.admin().inspect(NAME).await.unwrap();
-    let [holder] = inspection.holders() else { panic!("not only the peer: {inspection:?}") };
-    assert_eq!((Some(holder.id()), holder.client_name()), (theirs[0].as_deref(), None));
+    let [holder] = inspection.holders() else {
+        panic!("not only the peer: {inspection:?}")
+    };
+    assert_eq!(
+        (Some(holder.id()), holder.client_name()),
+        (theirs[0].as_deref(), None)
+    );
 
     let unlocked = Instant::now();
     peer.unlock();
-    let guard = timeout(TIMEOUT, ticket.acquire()).await.expect("long before its ttl").unwrap();
+    let guard = timeout(TIMEOUT, ticket.acquire())
+        .await
+        .expect("long before its ttl")
+        .unwrap();
     let waited = unlocked.elapsed();
     println!("{package:?}: served {waited:?} after its unlock");
     guard.release().await.unwrap();
@@ -113,7 +129,10 @@ async fn its_late_unlock_does_not_harm_us(package: Package) {
         assert!(locked.elapsed() < TIMEOUT, "it never gets the free lock");
     }
     let guard = redlock.lock(NAME, TTL).await.unwrap();
-    assert!(locked.elapsed() >= Duration::from_secs(1), "not before its end");
+    assert!(
+        locked.elapsed() >= Duration::from_secs(1),
+        "not before its end"
+    );
     let ours = ours(&servers, &guard).await;
     peer.unlock();
     assert_eq!(values(&servers), ours);
@@ -139,12 +158,18 @@ async fn at_most_one_is_inside(package: Package) {
             let (mut served, mut met) = (0, 0);
             while served == 0 || Instant::now() < end {
                 let guard = redlock.lock(NAME, TTL).wait_forever().await.unwrap();
-                let inside: i64 =
-                    redis::cmd("INCR").arg("inside").query_async(&mut connection).await.unwrap();
+                let inside: i64 = redis::cmd("INCR")
+                    .arg("inside")
+                    .query_async(&mut connection)
+                    .await
+                    .unwrap();
                 met += u64::from(inside != 1);
                 sleep(Duration::from_millis(2)).await;
-                let _: i64 =
-                    redis::cmd("DECR").arg("inside").query_async(&mut connection).await.unwrap();
+                let _: i64 = redis::cmd("DECR")
+                    .arg("inside")
+                    .query_async(&mut connection)
+                    .await
+                    .unwrap();
                 guard.release().await.unwrap();
                 served += 1;
                 sleep(gap).await;
@@ -152,7 +177,9 @@ async fn at_most_one_is_inside(package: Package) {
             (served, met)
         };
         let ours = futures::future::join_all((0..tasks).map(|_| one())).await;
-        let ours = ours.into_iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        let ours = ours
+            .into_iter()
+            .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
         let theirs = peer.contended();
         println!(
             "{package:?}, {tasks} of ours with gaps of {gap:?}: we {}, it {}",

@@ -43,12 +43,24 @@ pub(crate) async fn it_excludes_readers(package: Package) {
     assert!(peer.locks(NAME, LONG));
     settled(&servers, true).await;
     assert!(read().try_acquire().await.unwrap().is_none());
-    let mut tickets = try_join_all((0..3).map(|_| read().enqueue())).await.unwrap();
-    assert!(tickets.iter_mut().all(|ticket| ticket.acquire().now_or_never().is_none()));
+    let mut tickets = try_join_all((0..3).map(|_| read().enqueue()))
+        .await
+        .unwrap();
+    assert!(
+        tickets
+            .iter_mut()
+            .all(|ticket| ticket.acquire().now_or_never().is_none())
+    );
     let seen = redlock.admin().inspect(NAME).await.unwrap();
-    assert!(matches!(seen.holders(), [peer] if peer.client_name().is_none()), "{seen:?}");
+    assert!(
+        matches!(seen.holders(), [peer] if peer.client_name().is_none()),
+        "{seen:?}"
+    );
     peer.unlock();
-    for reader in try_join_all(tickets.iter_mut().map(Ticket::acquire)).await.unwrap() {
+    for reader in try_join_all(tickets.iter_mut().map(Ticket::acquire))
+        .await
+        .unwrap()
+    {
         reader.release().await.unwrap();
     }
 }
@@ -80,7 +92,11 @@ pub(crate) async fn it_never_meets_a_reader(package: Package) {
     let read = async |gap| {
         for _ in 0..50 {
             let reader = redlock.lock(NAME, TTL).shared().await.unwrap();
-            assert_eq!(store.number(&["INCRBY", "inside", "2"]) % 2, 0, "a reader met the peer");
+            assert_eq!(
+                store.number(&["INCRBY", "inside", "2"]) % 2,
+                0,
+                "a reader met the peer"
+            );
             sleep(Duration::from_millis(5)).await;
             store.number(&["DECRBY", "inside", "2"]);
             reader.release().await.unwrap();

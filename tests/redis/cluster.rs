@@ -21,7 +21,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// A builder that does not wait until new servers have served their grace.
 fn builder(url: &str) -> Builder {
     let builder = patient().nodes([url]).restart_grace(Duration::ZERO);
-    builder.address_lag(Duration::from_secs(1)).connect_timeout(TIMEOUT)
+    builder
+        .address_lag(Duration::from_secs(1))
+        .connect_timeout(TIMEOUT)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,8 +38,10 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
     );
     let urls = cluster.members().map(Server::url).chain([seeds]);
     let clients = join_all(urls.map(|url| connect(builder(&url)))).await;
-    let (url, owner) =
-        (cluster.shards[0].replica.url(), &cluster.shard_of(&cluster.record()).0.primary);
+    let (url, owner) = (
+        cluster.shards[0].replica.url(),
+        &cluster.shard_of(&cluster.record()).0.primary,
+    );
 
     let guard = soon("a lock", clients[0].lock("door", HOUR)).await.unwrap();
     for client in &clients {
@@ -47,7 +51,9 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
     guard.release().await.unwrap();
 
     // This waiter does not poll before the test gives up, so only a push can wake it.
-    let patient = builder(&url).fifo_retry_delay(HOUR / 10).fifo_ephemeral_ttl(HOUR);
+    let patient = builder(&url)
+        .fifo_retry_delay(HOUR / 10)
+        .fifo_ephemeral_ttl(HOUR);
     let patient = connect(patient).await;
     let guard = soon("a lock", clients[0].lock("door", HOUR)).await.unwrap();
     let mut ticket = patient.lock("door", HOUR).enqueue().await.unwrap();
@@ -59,7 +65,12 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
     let admin = clients[1].admin();
     assert!(admin.list().await.unwrap().contains(&"door".to_owned()));
     let door = admin.inspect("door").await.unwrap();
-    assert!(admin.revoke("door", door.holders()[0].id(), Handoff::Now).await.unwrap());
+    assert!(
+        admin
+            .revoke("door", door.holders()[0].id(), Handoff::Now)
+            .await
+            .unwrap()
+    );
     assert!(guard.verify().await.is_err());
     drop(clients);
 
@@ -67,13 +78,19 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
     let before = calls(owner, "evalsha");
     let guards = lock_each(&patient, (0..300).map(|number| format!("{{{number}}}:job"))).await;
     let scripts = calls(owner, "evalsha") - before;
-    assert!(scripts < guards.len() as u64, "{scripts} calls are no batches");
+    assert!(
+        scripts < guards.len() as u64,
+        "{scripts} calls are no batches"
+    );
 
     for prefix in ["{a}:", "{b}:", "{c}:"] {
         let client = connect(builder(&url).key_prefix(prefix)).await;
         let _guard = soon("a lock", client.lock("door", HOUR)).await.unwrap();
         let key = format!("{prefix}door");
-        assert_eq!(cluster.shard_of(&key).0.primary.number(&["EXISTS", &key]), 1);
+        assert_eq!(
+            cluster.shard_of(&key).0.primary.number(&["EXISTS", &key]),
+            1
+        );
         assert_eq!(client.admin().list().await.unwrap(), ["door"]);
     }
 }
@@ -82,7 +99,9 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
 async fn a_cluster_that_is_named_wrongly_is_refused_with_advice() {
     let (cluster, lone) = (Cluster::start(3).await, Server::start_tcp(&[]));
     let urls = [0, 1, 2].map(|index| cluster.shards[index].primary.url());
-    let manager = ConnectionManager::new(redis::Client::open(&*urls[0]).unwrap()).await.unwrap();
+    let manager = ConnectionManager::new(redis::Client::open(&*urls[0]).unwrap())
+        .await
+        .unwrap();
     let cases = [
         (builder(&urls[0]).nodes(&urls[1..2]), "is the same as node"),
         (builder(&urls[0]).nodes(&urls[1..]), "is the same as node"),
@@ -90,7 +109,10 @@ async fn a_cluster_that_is_named_wrongly_is_refused_with_advice() {
             builder(&lone.url().replace("redis:", "redis+cluster:")),
             "not part of a cluster (use a redis:// URL)",
         ),
-        (FifoRedlock::builder().connection(manager), "part of a cluster (pass its URL"),
+        (
+            FifoRedlock::builder().connection(manager),
+            "part of a cluster (pass its URL",
+        ),
     ];
     for (builder, advice) in cases {
         let error = builder.connect().await.unwrap_err();
@@ -127,8 +149,10 @@ async fn a_cluster_of_one_shard_is_followed_when_the_member_in_the_url_has_crash
     // A replica is listed only once it has received a write.
     shard.primary.run("SET key value");
     let slots = || format!("{:?}", shard.primary.command(&["CLUSTER", "SLOTS"]));
-    until("the replica is listed", || slots().contains(&format!("int({})", shard.replica.port())))
-        .await;
+    until("the replica is listed", || {
+        slots().contains(&format!("int({})", shard.replica.port()))
+    })
+    .await;
     let client = connect(builder(&shard.primary.url())).await;
     shard.primary.kill();
     shard.replica.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
@@ -139,7 +163,9 @@ async fn lock_each(
     client: &FifoRedlock,
     names: impl IntoIterator<Item = String>,
 ) -> Vec<LockGuard> {
-    let locks = names.into_iter().map(|name| client.lock(name, HOUR).into_future());
+    let locks = names
+        .into_iter()
+        .map(|name| client.lock(name, HOUR).into_future());
     soon("many locks", try_join_all(locks)).await.unwrap()
 }
 

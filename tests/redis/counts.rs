@@ -27,9 +27,15 @@ fn sent(server: &Server) -> (u64, Vec<String>) {
     let scripts = calls.remove("evalsha").unwrap_or_default();
     // Redis 6 does not name subcommands.
     let own = ["keys", "config|resetstat", "config", "info"];
-    let is_known =
-        |name: &str| own.into_iter().chain(WITHIN_SCRIPTS.split(' ')).any(|it| it == name);
-    (scripts, calls.into_keys().filter(|name| !is_known(name)).collect())
+    let is_known = |name: &str| {
+        own.into_iter()
+            .chain(WITHIN_SCRIPTS.split(' '))
+            .any(|it| it == name)
+    };
+    (
+        scripts,
+        calls.into_keys().filter(|name| !is_known(name)).collect(),
+    )
 }
 
 async fn lock(redlock: &FifoRedlock, resource: &str, ttl: Duration) -> LockGuard {
@@ -62,8 +68,10 @@ async fn a_lease_is_renewed_three_times_per_ttl() {
     let redlock = client(&servers).await;
     let since = now();
     let guard = lock(&redlock, "r", ttl).await;
-    until("all nodes have voted", || servers.iter().all(|it| it.number(&["EXISTS", "r"]) == 1))
-        .await;
+    until("all nodes have voted", || {
+        servers.iter().all(|it| it.number(&["EXISTS", "r"]) == 1)
+    })
+    .await;
     reset(&servers);
     sleep(5 * ttl).await;
     assert!(guard.is_held());
@@ -87,7 +95,13 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
     for number in 0..100 {
         let resource = format!("r{number}");
         guards.push(lock(&redlock, &resource, ttl).await);
-        tickets.push(redlock.lock(resource, ttl).enqueue().await.expect("enqueued"));
+        tickets.push(
+            redlock
+                .lock(resource, ttl)
+                .enqueue()
+                .await
+                .expect("enqueued"),
+        );
     }
     reset(&servers);
     sleep(ttl).await;
@@ -116,7 +130,9 @@ async fn quiet(count: usize) -> (Vec<Server>, FifoRedlock) {
 }
 
 async fn quiet_client(servers: &[Server]) -> FifoRedlock {
-    let builder = builder(servers).fifo_ephemeral_ttl(LONG).fifo_retry_delay(LONG / 10);
+    let builder = builder(servers)
+        .fifo_ephemeral_ttl(LONG)
+        .fifo_retry_delay(LONG / 10);
     let redlock = connect(builder.restart_grace(LONG).node_timeout(TIMEOUT)).await;
     // `connect` waits only for a quorum.
     until("all are connected", || all_vote(&redlock)).await;
@@ -126,8 +142,17 @@ async fn quiet_client(servers: &[Server]) -> FifoRedlock {
 /// Waits until each server has `keys` keys besides its counters, and returns each one's script
 /// calls.
 async fn calls_until(servers: &[Server], keys: usize) -> Vec<u64> {
-    let held = |server: &Server| server.keys().iter().filter(|key| !key.ends_with(":seq")).count();
-    until("all nodes have caught up", || servers.iter().all(|server| held(server) == keys)).await;
+    let held = |server: &Server| {
+        server
+            .keys()
+            .iter()
+            .filter(|key| !key.ends_with(":seq"))
+            .count()
+    };
+    until("all nodes have caught up", || {
+        servers.iter().all(|server| held(server) == keys)
+    })
+    .await;
     servers.iter().map(|server| sent(server).0).collect()
 }
 
@@ -167,7 +192,11 @@ async fn a_free_permit_and_its_release_take_two_calls_on_one_node_and_three_on_m
                 counted.push(calls_until(&servers, 0).await);
             }
             // The slowest node may be spared the scan.
-            assert_eq!(typical(counted).iter().max(), Some(&calls), "of {permits} permits");
+            assert_eq!(
+                typical(counted).iter().max(),
+                Some(&calls),
+                "of {permits} permits"
+            );
         }
     }
 }
@@ -181,7 +210,11 @@ async fn a_handoff_takes_one_call_per_node_and_no_extension() {
         let mut guard = lock(&clients[0], "r", LONG).await;
         let mut counted = Vec::new();
         for turn in 1..=10 {
-            let mut ticket = clients[turn % 2].lock("r", LONG).enqueue().await.expect("enqueued");
+            let mut ticket = clients[turn % 2]
+                .lock("r", LONG)
+                .enqueue()
+                .await
+                .expect("enqueued");
             until_in_queue(&servers, 1).await;
             sleep(SETTLE).await;
             reset(&servers);
@@ -192,7 +225,10 @@ async fn a_handoff_takes_one_call_per_node_and_no_extension() {
             until_in_queue(&servers, 0).await;
             counted.push(servers.iter().map(|server| sent(server).0).collect());
             for server in &servers {
-                assert!(server.number(&["PTTL", "r"]) > 1_700_000, "the vote lasts for the ttl");
+                assert!(
+                    server.number(&["PTTL", "r"]) > 1_700_000,
+                    "the vote lasts for the ttl"
+                );
             }
         }
         assert_eq!(typical(counted), vec![1; count]);
@@ -207,7 +243,12 @@ async fn f5_one_release_admits_64_readers_in_one_call() {
     let mut readers = try_join_all(readers).await.expect("enqueued");
     reset(&servers);
     writer.release().await.expect("held");
-    let guards = try_join_all(readers.iter_mut().map(Ticket::acquire)).await.expect("admitted");
-    assert_eq!((sent(&servers[0]).0, servers[0].commandstats()["publish"]), (1, 64));
+    let guards = try_join_all(readers.iter_mut().map(Ticket::acquire))
+        .await
+        .expect("admitted");
+    assert_eq!(
+        (sent(&servers[0]).0, servers[0].commandstats()["publish"]),
+        (1, 64)
+    );
     assert!(guards.iter().all(LockGuard::is_held));
 }

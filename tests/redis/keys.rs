@@ -39,7 +39,10 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
             // A counter that is not an integer is overwritten.
             Ok(tried) => assert!(tried.is_none(), "S1: {words:?}"),
             Err(error) => {
-                assert!(error.to_string().contains(&format!("`{name}`")), "{words:?}: {error}")
+                assert!(
+                    error.to_string().contains(&format!("`{name}`")),
+                    "{words:?}: {error}"
+                )
             }
         }
         if let Err(error) = redlock.admin().inspect(&name).await {
@@ -66,7 +69,11 @@ async fn a_name_that_somebody_else_uses_is_reported_at_once() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let ttl = Duration::from_secs(9);
-    let all = |words: &[&str]| servers.iter().for_each(|server| drop(server.command(words)));
+    let all = |words: &[&str]| {
+        servers
+            .iter()
+            .for_each(|server| drop(server.command(words)))
+    };
     all(&["SET", "theirs", "{\"card\": 4111}"]);
     all(&["HSET", "map", "card", "4111"]);
     for name in ["theirs", "map"] {
@@ -75,13 +82,23 @@ async fn a_name_that_somebody_else_uses_is_reported_at_once() {
         let not_a_lock = causes(&lock).into_iter().filter(is_not_a_lock);
         assert!(not_a_lock.count() >= 2, "{lock:?}");
         assert_eq!(lock.unwrap_err().name(), Some(name));
-        assert!(causes(&redlock.try_lock(name, ttl).await).iter().any(is_not_a_lock));
+        assert!(
+            causes(&redlock.try_lock(name, ttl).await)
+                .iter()
+                .any(is_not_a_lock)
+        );
         let seen = redlock.admin().inspect(name).await;
         assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");
     }
     // One node is only a minority, whatever its key contains.
     servers[0].command(&["SET", "mixed", "theirs"]);
-    redlock.lock("mixed", ttl).await.unwrap().release().await.unwrap();
+    redlock
+        .lock("mixed", ttl)
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     for server in &servers {
         assert_eq!(server.text(&["GET", "theirs"]), "{\"card\": 4111}");
     }
@@ -107,7 +124,10 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
         let guard = redlock.lock(format!("good {turn}"), TTL).await;
         guard.unwrap().release().await.unwrap();
     }
-    redlock.shutdown(TTL / 2).await.expect("refusals are no reason to wait for a lease period");
+    redlock
+        .shutdown(TTL / 2)
+        .await
+        .expect("refusals are no reason to wait for a lease period");
 }
 
 /// One key in a batch belongs to another program. The script fails there, but its earlier writes
@@ -131,15 +151,27 @@ async fn a_release_beside_a_key_of_another_type_is_no_lost_lease() {
 #[tokio::test]
 async fn a_search_for_names_ends_when_it_is_dropped() {
     let servers = servers(1);
-    servers[0].command(&["EVAL", "for i = 1, 20000 do redis.call('SET', i, '') end", "0"]);
-    let redlock = builder(&servers).node_timeout(TIMEOUT).connect().await.unwrap();
+    servers[0].command(&[
+        "EVAL",
+        "for i = 1, 20000 do redis.call('SET', i, '') end",
+        "0",
+    ]);
+    let redlock = builder(&servers)
+        .node_timeout(TIMEOUT)
+        .connect()
+        .await
+        .unwrap();
     let scans = || servers[0].commandstats().get("scan").copied().unwrap_or(0);
     redlock.admin().list().await.unwrap();
     let whole = scans();
     assert!(redlock.admin().list().now_or_never().is_none());
     // If the dropped search had continued, it would keep pace with this one.
     redlock.admin().list().await.unwrap();
-    assert!(scans() < whole * 5 / 2, "{} steps, {whole} for one search", scans());
+    assert!(
+        scans() < whole * 5 / 2,
+        "{} steps, {whole} for one search",
+        scans()
+    );
 }
 
 fn is_not_a_lock(error: &NodeError) -> bool {

@@ -33,7 +33,10 @@ async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
     // The peer still holds the third node, but a quorum is now free.
     let guard = waiter.await.expect("no panic").expect("served");
     assert!(guard.is_held());
-    assert!(peer_unlocks(&servers[2]), "what the peer had was left alone");
+    assert!(
+        peer_unlocks(&servers[2]),
+        "what the peer had was left alone"
+    );
     guard.release().await.expect("held");
 }
 

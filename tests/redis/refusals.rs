@@ -26,7 +26,11 @@ impl Cause {
     /// few replicas it has.
     fn all() -> Vec<Self> {
         let is_old = Server::start().is_redis_6();
-        if is_old { vec![Self::Misconf] } else { vec![Self::Misconf, Self::NoReplicas] }
+        if is_old {
+            vec![Self::Misconf]
+        } else {
+            vec![Self::Misconf, Self::NoReplicas]
+        }
     }
 
     fn code(self) -> &'static str {
@@ -65,7 +69,10 @@ impl Cause {
     /// Whether this cause alone explains why the three nodes gave no quorum.
     fn is_why<T: Debug>(self, outcome: &Result<T, Error>) -> bool {
         let failures = causes(outcome);
-        failures.len() >= 2 && failures.iter().all(|failure| failure.code() == Some(self.code()))
+        failures.len() >= 2
+            && failures
+                .iter()
+                .all(|failure| failure.code() == Some(self.code()))
     }
 }
 
@@ -79,7 +86,12 @@ fn refusal(server: &Server) -> Option<String> {
         return type(told) == 'table' and told.err or ''";
     let told = server.text(&["EVAL", TRY, "1", "nobody's"]);
     // Redis 6 puts the script's line number before the code.
-    let code = told.rsplit(": -").next()?.trim_start_matches('-').split(' ').next();
+    let code = told
+        .rsplit(": -")
+        .next()?
+        .trim_start_matches('-')
+        .split(' ')
+        .next();
     code.filter(|code| !code.is_empty()).map(str::to_owned)
 }
 
@@ -91,7 +103,10 @@ async fn client(servers: &[Server]) -> FifoRedlock {
 /// Who has the vote of each server for `r`.
 fn votes(servers: &[Server]) -> Vec<Option<String>> {
     let vote = |server: &Server| redis::from_redis_value(server.command(&["GET", "r"]));
-    servers.iter().map(|server| vote(server).expect("a text")).collect()
+    servers
+        .iter()
+        .map(|server| vote(server).expect("a text"))
+        .collect()
 }
 
 /// Builds a queue for `r` that all servers have recorded, and returns its tickets in order.
@@ -102,7 +117,9 @@ async fn line(clients: &[FifoRedlock], servers: &[Server], length: usize) -> Vec
         line.push(client.lock("r", TTL).enqueue().await.expect("enqueued"));
     }
     until("all stand in the queue everywhere", || {
-        servers.iter().all(|server| waiting(server) == length as i64)
+        servers
+            .iter()
+            .all(|server| waiting(server) == length as i64)
     })
     .await;
     line
@@ -140,7 +157,12 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
     let (listener, _guard) = Listener::listen();
     let client = client(&servers).await;
     Cause::Misconf.befall(&servers[1]).await;
-    let warned = || listener.names().iter().any(|name| name == "node refuses commands");
+    let warned = || {
+        listener
+            .names()
+            .iter()
+            .any(|name| name == "node refuses commands")
+    };
     let asked = async {
         while !warned() {
             let guard = client.lock("r", TTL).await.expect("the others vote");
@@ -151,14 +173,21 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
     client.shutdown(TIMEOUT).await.expect("nothing is held");
     let told = listener.only("node refuses commands");
     assert_eq!((told.level.as_str(), told.get("code")), ("WARN", "MISCONF"));
-    assert_eq!(told.get("node"), servers[1].url().replace("redis+unix://", "unix:"));
+    assert_eq!(
+        told.get("node"),
+        servers[1].url().replace("redis+unix://", "unix:")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
     for cause in Cause::all() {
         let servers = servers(3);
-        let clients = vec![client(&servers).await, client(&servers).await, client(&servers).await];
+        let clients = vec![
+            client(&servers).await,
+            client(&servers).await,
+            client(&servers).await,
+        ];
         let guard = clients[0].lock("r", TTL).await.expect("free");
         let mut line = line(&clients[1..], &servers, 4).await;
         cause.befall(&servers[2]).await;
@@ -168,13 +197,20 @@ async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
         })
         .await;
         assert!(guard.is_held(), "L6: {cause:?}");
-        assert_eq!(servers[..2].iter().map(waiting).collect::<Vec<_>>(), [4; 2], "F2: {cause:?}");
+        assert_eq!(
+            servers[..2].iter().map(waiting).collect::<Vec<_>>(),
+            [4; 2],
+            "F2: {cause:?}"
+        );
         let mut last = guard.fencing_token();
         guard.release().await.expect("a quorum confirms");
         let (first, behind) = line.split_at_mut(2);
         last = serve(first, last).await;
 
-        let guard = timeout(TIMEOUT, behind[0].acquire()).await.expect("served").expect("served");
+        let guard = timeout(TIMEOUT, behind[0].acquire())
+            .await
+            .expect("served")
+            .expect("served");
         assert!(guard.fencing_token() > last, "S2: {cause:?}");
         last = guard.fencing_token();
         cause.pass(&servers[2]).await;
@@ -244,7 +280,10 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         let mut turns = join_all(turns).await;
         turns.sort();
         let tokens: Vec<u64> = turns.iter().map(|(.., token)| *token).collect();
-        assert!(token < tokens[0] && tokens.is_sorted_by(|a, b| a < b), "S2: {token} {tokens:?}");
+        assert!(
+            token < tokens[0] && tokens.is_sorted_by(|a, b| a < b),
+            "S2: {token} {tokens:?}"
+        );
         for turns in turns.windows(2) {
             assert!(turns[0].1 <= turns[1].0, "S1: {turns:?}");
         }
@@ -266,7 +305,11 @@ async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_ag
         let dropped = holding.lock("dropped", LONG).await.expect("free");
         let leaves = waits.lock("r", LONG).enqueue().await.expect("enqueued");
         let mut next = waits.lock("r", LONG).enqueue().await.expect("enqueued");
-        let mut other = waits.lock("dropped", LONG).enqueue().await.expect("enqueued");
+        let mut other = waits
+            .lock("dropped", LONG)
+            .enqueue()
+            .await
+            .expect("enqueued");
         until("all stand in the queue everywhere", || {
             servers.iter().all(|server| waiting(server) == 2)
         })
@@ -311,7 +354,11 @@ async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_ag
 
 /// A queue of five keeps its places and order while two servers refuse writes for several ttls.
 async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: impl FnOnce()) {
-    let (holding, one, two) = (client(servers).await, client(servers).await, client(servers).await);
+    let (holding, one, two) = (
+        client(servers).await,
+        client(servers).await,
+        client(servers).await,
+    );
     let held = holding.lock("r", 6 * TTL).await.expect("free");
     let mut line: Vec<Ticket> = Vec::new();
     for turn in 0..5 {
@@ -350,7 +397,15 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f2_servers_without_memory_throw_no_waiter_out() {
     let servers = servers(3);
-    let refuse = || servers[..2].iter().for_each(|server| set(server, "maxmemory", "1"));
-    let recover = || servers[..2].iter().for_each(|server| set(server, "maxmemory", "0"));
+    let refuse = || {
+        servers[..2]
+            .iter()
+            .for_each(|server| set(server, "maxmemory", "1"))
+    };
+    let recover = || {
+        servers[..2]
+            .iter()
+            .for_each(|server| set(server, "maxmemory", "0"))
+    };
     keeps_its_order(&servers, refuse, recover).await;
 }

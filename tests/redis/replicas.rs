@@ -22,10 +22,17 @@ async fn assert_kept(guard: &LockGuard) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_rights_suffice_for_a_failover() {
-    let Group { primary, replicas, .. } = Group::start(1).await;
+    let Group {
+        primary, replicas, ..
+    } = Group::start(1).await;
     let manual = include_str!("../../src/docs/settings.md");
-    let user = manual.lines().find(|line| line.starts_with("ACL SETUSER lock on")).unwrap();
-    [&primary, &replicas[0]].iter().for_each(|server| server.run(user));
+    let user = manual
+        .lines()
+        .find(|line| line.starts_with("ACL SETUSER lock on"))
+        .unwrap();
+    [&primary, &replicas[0]]
+        .iter()
+        .for_each(|server| server.run(user));
     let address = Proxy::to(&primary);
     let url = address.url().replace("//", "//lock:password@");
     let client = connect(unhurried().nodes([url]).restart_grace(TTL).address_lag(TTL)).await;
@@ -35,13 +42,25 @@ async fn the_documented_rights_suffice_for_a_failover() {
     primary.until_attached(&replicas[0]).await;
     address.point_to(&[&replicas[0]]);
     drop(soon("a lock", client.lock("r", TTL)).await.unwrap());
-    assert_eq!(replicas[0].command(&["ACL", "LOG"]), Value::Array(Vec::new()));
+    assert_eq!(
+        replicas[0].command(&["ACL", "LOG"]),
+        Value::Array(Vec::new())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l6_a_lease_survives_a_primary_without_memory() {
-    let Group { primary, replicas: _replicas, .. } = Group::start(1).await;
-    let client = connect(unhurried().nodes([primary.url()]).restart_grace(Duration::ZERO)).await;
+    let Group {
+        primary,
+        replicas: _replicas,
+        ..
+    } = Group::start(1).await;
+    let client = connect(
+        unhurried()
+            .nodes([primary.url()])
+            .restart_grace(Duration::ZERO),
+    )
+    .await;
     let guard = soon("a lock", client.lock("r", TIMEOUT)).await.unwrap();
     primary.run("CONFIG SET maxmemory 1");
     // After this time, the primary's replies count only if it has stored a confirmation while full.

@@ -119,12 +119,18 @@ async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
 async fn s3_lost_completes_within_a_second_after_a_suspend() {
     let servers = servers(3);
     let redlock = client(&servers).await;
-    let guard = redlock.lock("r", 4 * TTL).auto_extend(false).await.expect("free");
+    let guard = redlock
+        .lock("r", 4 * TTL)
+        .auto_extend(false)
+        .await
+        .expect("free");
     let lost = tokio::spawn(guard.lost());
     sleep(TTL / 4).await;
     tokio::time::pause();
     thread::sleep(4 * TTL);
-    let lost = timeout(TTL + TTL / 10, lost).await.expect("S3: `lost` is ready");
+    let lost = timeout(TTL + TTL / 10, lost)
+        .await
+        .expect("S3: `lost` is ready");
     assert_eq!(lost.expect("no panic"), LeaseLost::Expired);
 }
 
@@ -144,7 +150,11 @@ fn outlives_its_runtime(servers: &[Server]) -> Left {
             let guard = redlock.lock("held", ttl).await.expect("free");
             let ticket = async || redlock.lock("held", ttl).enqueue().await.expect("enqueued");
             let tickets = [ticket().await, ticket().await];
-            Left { redlock, guard, tickets }
+            Left {
+                redlock,
+                guard,
+                tickets,
+            }
         })
     });
     left.expect("locked")
@@ -179,8 +189,11 @@ async fn every_call_of_a_client_says_that_its_runtime_has_ended() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_of_a_guard_and_a_ticket_says_that_the_clients_runtime_has_ended() {
     let servers = servers(3);
-    let Left { redlock: _redlock, guard, tickets: [mut ticket, other] } =
-        outlives_its_runtime(&servers);
+    let Left {
+        redlock: _redlock,
+        guard,
+        tickets: [mut ticket, other],
+    } = outlives_its_runtime(&servers);
     says_so("extend", guard.extend(Duration::from_secs(60))).await;
     says_so("verify", guard.verify()).await;
     says_so("acquire", ticket.acquire()).await;
@@ -220,8 +233,10 @@ async fn c1_a_runtime_that_ends_leaves_leases_that_run_out_and_no_connection() {
     for mut runtime in runtimes {
         let runtime = runtime.enable_all().build().unwrap();
         ends_in_the_middle(runtime, &servers).await;
-        until("no connection is left", || servers.iter().all(|server| connections(server) == 0))
-            .await;
+        until("no connection is left", || {
+            servers.iter().all(|server| connections(server) == 0)
+        })
+        .await;
         let next = client(&servers).await;
         let asked = now();
         let guard = next.lock("r", TTL).wait_forever().await.unwrap();

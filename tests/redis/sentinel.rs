@@ -26,16 +26,24 @@ const SENTINEL_PASSWORD: (&str, &str) = ("hunter3&#=+%", "hunter3%26%23%3D%2B%25
 /// Adds the users `lock` and `watch`. The default user remains, for the servers' own connections.
 fn add_users(group: &Group) {
     for server in group.replicas.iter().chain([&group.primary]) {
-        server
-            .run(&format!("ACL SETUSER lock on >{} resetchannels {DATA_RIGHTS}", DATA_PASSWORD.0));
+        server.run(&format!(
+            "ACL SETUSER lock on >{} resetchannels {DATA_RIGHTS}",
+            DATA_PASSWORD.0
+        ));
     }
     for sentinel in &group.sentinels {
-        sentinel.run(&format!("ACL SETUSER watch on >{} {SENTINEL_RIGHTS}", SENTINEL_PASSWORD.0));
+        sentinel.run(&format!(
+            "ACL SETUSER watch on >{} {SENTINEL_RIGHTS}",
+            SENTINEL_PASSWORD.0
+        ));
     }
 }
 
 fn builder(url: &str) -> Builder {
-    patient().nodes([url]).restart_grace(TTL).connect_timeout(TIMEOUT)
+    patient()
+        .nodes([url])
+        .restart_grace(TTL)
+        .connect_timeout(TIMEOUT)
 }
 
 async fn assert_locks(client: &FifoRedlock) {
@@ -50,9 +58,15 @@ fn assert_no_password(text: &str) {
 async fn tls_logins_and_the_database_follow_a_failover() {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{}.pem", process::id()));
-    fs::write(&file, identity.cert.pem() + &identity.signing_key.serialize_pem()).unwrap();
+    fs::write(
+        &file,
+        identity.cert.pem() + &identity.signing_key.serialize_pem(),
+    )
+    .unwrap();
     let options = ["--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file"];
-    let mut args = options.map(|option| [option, file.to_str().unwrap()]).concat();
+    let mut args = options
+        .map(|option| [option, file.to_str().unwrap()])
+        .concat();
     args.extend(["--tls-replication", "yes", "--tls-auth-clients", "no"]);
     let group = Group::start_with(1, "--tls-port", &args).await;
     add_users(&group);
@@ -92,7 +106,10 @@ async fn sentinels_and_data_have_logins_of_their_own() {
     let group = Group::start(0).await;
     add_users(&group);
     let url = |login: &str, query: &str| {
-        builder(&format!("redis+sentinel://{login}{}/{SERVICE}?{query}", group.hosts()))
+        builder(&format!(
+            "redis+sentinel://{login}{}/{SERVICE}?{query}",
+            group.hosts()
+        ))
     };
     let works = async |builder: Builder| {
         let client = connect(builder.clone()).await;
@@ -118,12 +135,19 @@ async fn sentinels_and_data_have_logins_of_their_own() {
     works(url(&login, &watch)).await;
     works(url("lock:hunter5@", &watch).credentials(callback)).await;
 
-    for query in ["", "sentinel_password=hunter5", &format!("sentinel_username=lock&{password}")] {
+    for query in [
+        "",
+        "sentinel_password=hunter5",
+        &format!("sentinel_username=lock&{password}"),
+    ] {
         let problem = lasting_problem(url(&login, query)).await;
         assert_names_a_sentinel(&group, &problem, "the password is missing or wrong");
     }
     for login in ["", "lock:hunter5@"] {
-        assert_eq!(lasting_problem(url(login, &watch)).await, "the password is missing or wrong");
+        assert_eq!(
+            lasting_problem(url(login, &watch)).await,
+            "the password is missing or wrong"
+        );
     }
 }
 
@@ -153,22 +177,36 @@ async fn a_url_that_does_not_fit_the_servers_is_explained() {
 /// Why `connect` fails. A lazy client must report the same as an error that is not worth a retry.
 async fn lasting_problem(builder: Builder) -> String {
     let refusal = builder.clone().connect().await.unwrap_err();
-    let BuildError::WrongServer(problem) = &refusal else { panic!("{refusal}") };
+    let BuildError::WrongServer(problem) = &refusal else {
+        panic!("{refusal}")
+    };
     let client = builder.connect_lazy().unwrap();
     let is_wrong =
         || client.health().nodes()[0].problem().map(NodeError::kind) == Some(problem.kind());
     until("the health shows the problem", is_wrong).await;
-    let (error, health) = (client.try_lock("a", TTL).await.unwrap_err(), client.health());
+    let (error, health) = (
+        client.try_lock("a", TTL).await.unwrap_err(),
+        client.health(),
+    );
     assert!(!error.is_retryable(), "{error}");
-    assert_no_password(&format!("{refusal} {refusal:?} {error} {error:?} {health} {health:?}"));
+    assert_no_password(&format!(
+        "{refusal} {refusal:?} {error} {error:?} {health} {health:?}"
+    ));
     problem.to_string()
 }
 
 #[tokio::test]
 async fn s9_a_client_warns_if_its_url_bypasses_the_sentinels() {
     let group = Group::start(1).await;
-    let watchers = || group.primary.command(&["PUBSUB", "CHANNELS", "__sentinel__:hello"]);
-    until("a sentinel subscribes", || watchers() != redis::Value::Array(Vec::new())).await;
+    let watchers = || {
+        group
+            .primary
+            .command(&["PUBSUB", "CHANNELS", "__sentinel__:hello"])
+    };
+    until("a sentinel subscribes", || {
+        watchers() != redis::Value::Array(Vec::new())
+    })
+    .await;
     let (listener, _listening) = Listener::listen();
 
     let _through_sentinels = connect(builder(&group.url())).await;

@@ -34,7 +34,10 @@ async fn all_works(url: &str) {
         let nodes = patient().nodes([url]);
         nodes.fifo_retry_delay(Duration::from_secs(20)).connect()
     };
-    let (one, other) = (client().await.expect("a node"), client().await.expect("a node"));
+    let (one, other) = (
+        client().await.expect("a node"),
+        client().await.expect("a node"),
+    );
     let guard = one.lock("r", TTL).await.expect("free");
     guard.extend(2 * TTL).await.expect("held");
     guard.verify().await.expect("held");
@@ -66,8 +69,10 @@ async fn a_server_with_a_password() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_whose_scripts_are_flushed_all_the_time() {
     let server = Server::start();
-    let mut flusher =
-        redis::Client::open(server.url()).expect("a url").get_connection().expect("up");
+    let mut flusher = redis::Client::open(server.url())
+        .expect("a url")
+        .get_connection()
+        .expect("up");
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let flushing = std::thread::spawn(move || {
         while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
@@ -91,14 +96,19 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
             server.command(&["ACL", "SETUSER", "lock", rule]);
         }
     };
-    ["on", "~*", "&*", "+@all", ">old"].into_iter().for_each(user);
+    ["on", "~*", "&*", "+@all", ">old"]
+        .into_iter()
+        .for_each(user);
     let password = Arc::new(Mutex::new("old"));
     let client = || {
         let password = password.clone();
         let now = move |_: &str| Credentials::new("lock", *password.lock().expect("no panic"));
         builder(&servers).credentials(now).connect()
     };
-    let (one, other) = (client().await.expect("let in"), client().await.expect("let in"));
+    let (one, other) = (
+        client().await.expect("let in"),
+        client().await.expect("let in"),
+    );
     let ttl = Duration::from_secs(2);
     let guard = one.lock("r", ttl).await.expect("free");
     let mut ticket = other.lock("r", ttl).enqueue().await.expect("enqueued");
@@ -110,10 +120,24 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
         until("both are back", || listening(server) == 2).await;
     }
     assert!(timeout(2 * ttl, guard.lost()).await.is_err(), "L6");
-    assert_eq!(other.admin().inspect("r").await.expect("answered").waiters().len(), 1, "F2");
+    assert_eq!(
+        other
+            .admin()
+            .inspect("r")
+            .await
+            .expect("answered")
+            .waiters()
+            .len(),
+        1,
+        "F2"
+    );
     guard.release().await.expect("held");
     let next = timeout(TIMEOUT, ticket.acquire()).await;
-    next.expect("in time").expect("served").release().await.expect("held");
+    next.expect("in time")
+        .expect("served")
+        .release()
+        .await
+        .expect("held");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,10 +218,20 @@ async fn every_documented_right_is_needed() {
     let server = Server::start_tcp(&[]);
     let rules = documented();
     let rights = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
-    let spared = ["pubsub|numsub", "subscribe", "publish", "client|setname", "wait"];
+    let spared = [
+        "pubsub|numsub",
+        "subscribe",
+        "publish",
+        "client|setname",
+        "wait",
+    ];
     for right in rights.filter(|right| !spared.contains(right)) {
         let rule = format!("+{right}");
-        let others: Vec<&str> = rules.iter().copied().filter(|other| *other != rule).collect();
+        let others: Vec<&str> = rules
+            .iter()
+            .copied()
+            .filter(|other| *other != rule)
+            .collect();
         let missing = format!("the user lacks permission for `{right}`");
         assert_eq!(refusal(&login(&server, &others)).await, missing);
     }
@@ -257,7 +291,9 @@ async fn comes_with_a_poll(servers: &[Server], waiting: Builder) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_over_resp2_polls_for_its_turn() {
     let servers = servers(3);
-    let urls = servers.iter().map(|server| format!("{}?protocol=resp2", server.url()));
+    let urls = servers
+        .iter()
+        .map(|server| format!("{}?protocol=resp2", server.url()));
     comes_with_a_poll(&servers, patient().nodes(urls)).await;
 }
 
@@ -279,7 +315,9 @@ async fn a_waiter_over_connection_managers_polls_for_its_turn() {
 /// The distinct names of the clients on a server, which `doctor` compares.
 fn names(server: &Server) -> std::collections::BTreeSet<String> {
     let clients = server.text(&["CLIENT", "LIST"]);
-    let names = clients.split(' ').filter(|field| field.starts_with("name=redlock-fifo:"));
+    let names = clients
+        .split(' ')
+        .filter(|field| field.starts_with("name=redlock-fifo:"));
     names.map(str::to_owned).collect()
 }
 
@@ -298,6 +336,11 @@ async fn clients_have_the_same_name_only_if_their_nodes_and_settings_agree() {
     let mut clients = Vec::new();
     for (builder, distinct) in builders {
         clients.push(builder.connect().await.expect("connected"));
-        assert_eq!(names(&servers[0]).len(), distinct, "{:?}", names(&servers[0]));
+        assert_eq!(
+            names(&servers[0]).len(),
+            distinct,
+            "{:?}",
+            names(&servers[0])
+        );
     }
 }

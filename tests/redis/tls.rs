@@ -36,7 +36,10 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().expect("a key");
         let pem = params.self_signed(&key).expect("signed").pem();
-        Self { pem, issuer: Issuer::new(params, key) }
+        Self {
+            pem,
+            issuer: Issuer::new(params, key),
+        }
     }
 
     /// An identity with the names or addresses `names`.
@@ -46,7 +49,10 @@ impl Authority {
         let mut params = CertificateParams::new(names).expect("names");
         params.distinguished_name.push(DnType::CommonName, "leaf");
         let certificate = params.signed_by(&key, &self.issuer).expect("signed");
-        Identity { certificate: certificate.pem(), key: key.serialize_pem() }
+        Identity {
+            certificate: certificate.pem(),
+            key: key.serialize_pem(),
+        }
     }
 }
 
@@ -82,7 +88,11 @@ impl Encrypted {
             ],
         );
         let port = server.port();
-        Self { server, port, files }
+        Self {
+            server,
+            port,
+            files,
+        }
     }
 
     fn url(&self, host: &str) -> String {
@@ -118,7 +128,11 @@ async fn problem(builder: Builder) -> String {
     match builder.connect().await {
         Err(BuildError::WrongServer(problem)) => {
             assert!(problem.node().starts_with("rediss://"), "{problem:?}");
-            problem.to_string().strip_prefix("the TLS handshake failed: ").unwrap().to_owned()
+            problem
+                .to_string()
+                .strip_prefix("the TLS handshake failed: ")
+                .unwrap()
+                .to_owned()
         }
         other => panic!("{other:?}"),
     }
@@ -144,7 +158,10 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
         let waiter = tokio::spawn(async move { (ticket.acquire().await, now()) });
         let released = now();
         guard.release().await.expect("held");
-        let (next, at) = timeout(TIMEOUT, waiter).await.expect("served").expect("no panic");
+        let (next, at) = timeout(TIMEOUT, waiter)
+            .await
+            .expect("served")
+            .expect("no panic");
         let handoff = at - released;
         println!("{host}: {handoff:?}");
         assert!(handoff < Duration::from_secs(5), "{host}: {handoff:?}");
@@ -214,15 +231,24 @@ async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_queue() {
     let redlock = connect(client).await;
     let ttl = Duration::from_secs(2);
     let guard = redlock.lock("r", ttl).await.expect("free");
-    let first = redlock.lock("r", ttl).enqueue().await.expect("in the queue");
-    let second = redlock.lock("r", ttl).enqueue().await.expect("in the queue");
+    let first = redlock
+        .lock("r", ttl)
+        .enqueue()
+        .await
+        .expect("in the queue");
+    let second = redlock
+        .lock("r", ttl)
+        .enqueue()
+        .await
+        .expect("in the queue");
     *identity.lock().expect("no panic") = pem(latter.sign(&["client"]));
     for node in &nodes {
         // From now on the server refuses the former certificate.
         let file = node.files.join("latter");
         fs::write(&file, &latter.pem).expect("written");
         let file = file.to_str().expect("a path");
-        node.server.command(&["CONFIG", "SET", "tls-ca-cert-file", file]);
+        node.server
+            .command(&["CONFIG", "SET", "tls-ca-cert-file", file]);
         node.server.command(&["CLIENT", "KILL", "SKIPME", "yes"]);
         until("it is back", || listening(&node.server) == 1).await;
     }
@@ -230,7 +256,13 @@ async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_queue() {
     assert_eq!((first.position(), second.position()), (0, 1), "F2");
     guard.release().await.expect("held");
     for mut ticket in [first, second] {
-        ticket.acquire().await.expect("served").release().await.expect("held");
+        ticket
+            .acquire()
+            .await
+            .expect("served")
+            .release()
+            .await
+            .expect("held");
     }
 }
 
@@ -239,11 +271,18 @@ async fn a_client_without_tls_is_refused() {
     let authority = Authority::new("ours");
     let plain = Server::start_tcp(&[]);
     let url = plain.url().replace("redis://", "rediss://");
-    let client = |url| patient().nodes([url]).connect_timeout(Duration::from_millis(1500));
+    let client = |url| {
+        patient()
+            .nodes([url])
+            .connect_timeout(Duration::from_millis(1500))
+    };
     let plain = client(url).tls_ca_pem(authority.pem.clone());
     // The server waits for the end of a line that never comes.
     let refused = plain.connect().await.expect_err("no node");
-    assert!(matches!(refused, BuildError::Unreachable { .. }), "{refused:?}");
+    assert!(
+        matches!(refused, BuildError::Unreachable { .. }),
+        "{refused:?}"
+    );
 
     let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
     let url = node.url("localhost").replace("rediss://", "redis://");
@@ -275,7 +314,9 @@ QadWXRv31vvVAI+swGyPzVgIbGGhRANCAAQSqaYJ8bB5947RoU9zaO2pJ6CRcTa0
 #[tokio::test]
 async fn a_certificate_of_an_old_version_is_refused_as_such() {
     let authority = Authority::new("ours");
-    let builder = patient().nodes(["rediss://localhost"]).tls_ca_pem(authority.pem.clone());
+    let builder = patient()
+        .nodes(["rediss://localhost"])
+        .tls_ca_pem(authority.pem.clone());
     let refused = builder.tls_client_pem(fixed(OLD.0, OLD.1)).connect().await;
     let Err(BuildError::InvalidSetting { reason, .. }) = refused else {
         panic!("{refused:?}");
@@ -293,14 +334,25 @@ async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
     let cases = [
         (client().tls_ca_pem("no"), "tls_ca_pem"),
         (client().tls_ca_pem(mine.key.clone()), "tls_ca_pem"),
-        (client().tls_client_pem(fixed("no", mine.key.clone())), "tls_client_pem"),
-        (client().tls_client_pem(fixed(mine.certificate.clone(), broken)), "tls_client_pem"),
+        (
+            client().tls_client_pem(fixed("no", mine.key.clone())),
+            "tls_client_pem",
+        ),
+        (
+            client().tls_client_pem(fixed(mine.certificate.clone(), broken)),
+            "tls_client_pem",
+        ),
         (
             client().tls_client_pem(fixed(mine.certificate.clone(), yours.key.clone())),
             "tls_client_pem",
         ),
         // A user who sets TLS options expects encrypted connections.
-        (patient().nodes(["redis://a"]).tls_ca_pem(authority.pem.clone()), "tls_ca_pem"),
+        (
+            patient()
+                .nodes(["redis://a"])
+                .tls_ca_pem(authority.pem.clone()),
+            "tls_ca_pem",
+        ),
     ];
     for (place, (builder, expected)) in cases.into_iter().enumerate() {
         let builder = match expected {
@@ -331,7 +383,11 @@ fn the_installed_crypto_provider_is_used_and_none_is_installed() {
         let name = "tls::the_installed_crypto_provider_is_used_and_none_is_installed";
         for case in ["none", "own"] {
             let mut child = Command::new(env::current_exe().expect("a program"));
-            let output = child.args(["--exact", name]).env(CASE, case).output().expect("run");
+            let output = child
+                .args(["--exact", name])
+                .env(CASE, case)
+                .output()
+                .expect("run");
             let said = String::from_utf8_lossy(&output.stdout);
             assert!(said.contains("1 passed"), "{case}: {said}");
         }
@@ -339,17 +395,26 @@ fn the_installed_crypto_provider_is_used_and_none_is_installed() {
     };
     if case == "own" {
         // No server can agree with a client that has only this suite, since its key is not RSA.
-        let (mut provider, suite) =
-            (ring::default_provider(), ring::cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256);
+        let (mut provider, suite) = (
+            ring::default_provider(),
+            ring::cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+        );
         provider.cipher_suites = vec![suite];
         provider.install_default().expect("the first");
     }
     let authority = Authority::new("ours");
     let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
-    let client = patient().nodes([node.url("localhost")]).tls_ca_pem(authority.pem);
-    let client =
-        if case == "own" { client.connect_timeout(Duration::from_secs(1)) } else { client };
-    let connected = Runtime::new().expect("a runtime").block_on(client.connect());
+    let client = patient()
+        .nodes([node.url("localhost")])
+        .tls_ca_pem(authority.pem);
+    let client = if case == "own" {
+        client.connect_timeout(Duration::from_secs(1))
+    } else {
+        client
+    };
+    let connected = Runtime::new()
+        .expect("a runtime")
+        .block_on(client.connect());
     assert_eq!(
         (connected.is_ok(), CryptoProvider::get_default().is_none()),
         (case == "none", case == "none")
@@ -361,8 +426,14 @@ async fn a_cluster_that_announces_ip_addresses_is_verified_by_the_name_in_the_ur
     let authority = Authority::new("ours");
     let encrypted = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
     let file = |name| encrypted.server.command(&["CONFIG", "GET", name]);
-    let mut args =
-        vec!["--cluster-enabled", "yes", "--tls-cluster", "yes", "--tls-auth-clients", "no"];
+    let mut args = vec![
+        "--cluster-enabled",
+        "yes",
+        "--tls-cluster",
+        "yes",
+        "--tls-auth-clients",
+        "no",
+    ];
     args.extend(["--cluster-announce-ip", "127.0.0.1"]);
     let files = ["tls-cert-file", "tls-key-file", "tls-ca-cert-file"].map(|name| {
         let (_, path): (String, String) = redis::from_redis_value(file(name)).expect("a setting");
@@ -372,10 +443,18 @@ async fn a_cluster_that_announces_ip_addresses_is_verified_by_the_name_in_the_ur
     let member = Server::start_at("--tls-port", &args);
     let slots = Vec::from_iter((0..16_384).map(|slot| slot.to_string()));
     member.run(&format!("CLUSTER ADDSLOTS {}", slots.join(" ")));
-    until("the cluster is up", || member.text(&["CLUSTER", "INFO"]).contains("state:ok")).await;
+    until("the cluster is up", || {
+        member.text(&["CLUSTER", "INFO"]).contains("state:ok")
+    })
+    .await;
 
     let builder = patient().nodes(format!("rediss://localhost:{}", member.port()));
-    let client = connect(builder.tls_ca_pem(authority.pem).restart_grace(Duration::ZERO)).await;
+    let client = connect(
+        builder
+            .tls_ca_pem(authority.pem)
+            .restart_grace(Duration::ZERO),
+    )
+    .await;
     drop(client.lock("r", TTL).await.expect("free"));
 }
 
@@ -386,6 +465,11 @@ async fn a_port_without_tls_is_named_as_the_likely_cause() {
         redlock_fifo::FifoRedlock::builder().nodes(format!("rediss://{}", server.address()));
     let redlock = builder.connect_lazy().unwrap();
 
-    let names_the_cause = || redlock.health().to_string().contains("if this port has no TLS");
+    let names_the_cause = || {
+        redlock
+            .health()
+            .to_string()
+            .contains("if this port has no TLS")
+    };
     test_support::until("the health names the cause", names_the_cause).await;
 }

@@ -19,7 +19,9 @@ const SECRET: &str = "s3cret";
 
 /// What `doctor` prints, and its exit code. Only the test of slow nodes lets the round trip matter.
 fn doctor(nodes: &str, options: &str) -> (String, Option<i32>) {
-    let args = ["doctor", "--nodes", nodes].into_iter().chain(options.split_whitespace());
+    let args = ["doctor", "--nodes", nodes]
+        .into_iter()
+        .chain(options.split_whitespace());
     let mut tool = command(&[], &Vec::from_iter(args));
     if options.contains("--user") {
         tool.env("REDISCLI_AUTH", SECRET);
@@ -45,9 +47,16 @@ fn finds(nodes: &str, options: &str, expected: &[&str]) -> Value {
         });
         findings.remove(place.unwrap_or_else(|| panic!("no {line:?} in {told}")));
     }
-    assert!(findings.iter().all(|it| it["level"] == "note"), "more than {expected:?} in {told}");
+    assert!(
+        findings.iter().all(|it| it["level"] == "note"),
+        "more than {expected:?} in {told}"
+    );
     let ok = expected.iter().all(|line| line.starts_with("note"));
-    assert_eq!((&report["ok"], code), (&json!(ok), Some(i32::from(!ok))), "{told}");
+    assert_eq!(
+        (&report["ok"], code),
+        (&json!(ok), Some(i32::from(!ok))),
+        "{told}"
+    );
     report
 }
 
@@ -62,39 +71,64 @@ fn run(server: &Server, line: &str) {
 /// The line of `INFO` that counts all changes to keys.
 fn changes(server: &Server) -> String {
     let info = server.text(&["INFO", "persistence"]);
-    info.lines().find(|line| line.starts_with("rdb_changes_since")).expect("a count").to_owned()
+    info.lines()
+        .find(|line| line.starts_with("rdb_changes_since"))
+        .expect("a count")
+        .to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
     let servers = servers(3);
     let nodes = urls(&servers).join(",");
-    let notes =
-        ["note clients: no client is connected", "note nodes: wait_after_cold_start is off"];
+    let notes = [
+        "note clients: no client is connected",
+        "note nodes: wait_after_cold_start is off",
+    ];
     let report = finds(&servers[0].url(), "unused", &notes);
     assert_eq!(report["servers"][0]["failover_pause_ms"], json!(null));
     assert!(changes(&servers[0]).ends_with(":0"));
 
     let redlock = connect(unhurried().nodes(urls(&servers))).await;
-    let _held = redlock.lock("nightly", TTL).label("job 7").await.expect("free");
+    let _held = redlock
+        .lock("nightly", TTL)
+        .label("job 7")
+        .await
+        .expect("free");
     let _waits = redlock.lock("nightly", TTL).enqueue().await.expect("room");
-    let _reads = redlock.lock("{tenant}:config", TTL).shared().await.expect("free");
-    let _permit = redlock.semaphore("vendor", 3).acquire(TTL).await.expect("free");
+    let _reads = redlock
+        .lock("{tenant}:config", TTL)
+        .shared()
+        .await
+        .expect("free");
+    let _permit = redlock
+        .semaphore("vendor", 3)
+        .acquire(TTL)
+        .await
+        .expect("free");
     let report = finds(&nodes, "nightly vendor", &[]);
     // The servers have only just started, which is worth a note.
     let findings = report["findings"].as_array().expect("a list");
-    assert!(findings.iter().all(|finding| finding["check"] == "pause"), "{report}");
+    assert!(
+        findings.iter().all(|finding| finding["check"] == "pause"),
+        "{report}"
+    );
     assert_eq!(report["servers"].as_array().map(Vec::len), Some(3));
     let (told, code) = doctor(&nodes, "");
-    assert!(told.ends_with("\nno problems found\n") && code == Some(0), "{told}");
+    assert!(
+        told.ends_with("\nno problems found\n") && code == Some(0),
+        "{told}"
+    );
 }
 
 #[test]
 fn a_wrong_list_of_nodes_is_found() {
     let server = Server::start_tcp(&[]);
     let (port, socket) = (server.url(), server.socket_url());
-    let expected =
-        ["error nodes: lead to the same server", "warning nodes: 2 nodes survive no more"];
+    let expected = [
+        "error nodes: lead to the same server",
+        "warning nodes: 2 nodes survive no more",
+    ];
     finds(&format!("{port},{socket}"), "", &expected);
 
     let nodes = format!("{port},redis://:{SECRET}@127.0.0.1:1");
@@ -103,9 +137,18 @@ fn a_wrong_list_of_nodes_is_found() {
         ["node", "problem", "advice"].map(|field| text(&report["findings"][0][field]));
     assert_eq!(node, "redis://127.0.0.1:1/0");
     let (told, code) = doctor(&nodes, "");
-    assert!(told.contains(&format!("\nerror: {node}: {problem}\n  {advice}\n")), "{told}");
-    assert!(told.contains(&format!(" at {}, round trip ", host(&server))), "{told}");
-    assert!(told.ends_with("\n1 error, 1 warning\n") && code == Some(1), "{told}");
+    assert!(
+        told.contains(&format!("\nerror: {node}: {problem}\n  {advice}\n")),
+        "{told}"
+    );
+    assert!(
+        told.contains(&format!(" at {}, round trip ", host(&server))),
+        "{told}"
+    );
+    assert!(
+        told.ends_with("\n1 error, 1 warning\n") && code == Some(1),
+        "{told}"
+    );
 }
 
 #[test]
@@ -113,13 +156,20 @@ fn a_slow_round_trip_is_found() {
     let server = Server::start();
     let proxy = Proxy::to(&server);
     proxy.set_delay(Duration::from_millis(110));
-    finds(&proxy.url(), "--node-timeout 500ms", &["warning round_trip: a round trip takes"]);
+    finds(
+        &proxy.url(),
+        "--node-timeout 500ms",
+        &["warning round_trip: a round trip takes"],
+    );
 }
 
 #[test]
 fn the_documented_user_passes_and_each_missing_right_is_found() {
     let manual = include_str!("../../src/docs/settings.md");
-    let user = manual.lines().find(|line| line.starts_with("ACL SETUSER lock on")).expect("a user");
+    let user = manual
+        .lines()
+        .find(|line| line.starts_with("ACL SETUSER lock on"))
+        .expect("a user");
     let user = user.replace("on >password", &format!("reset on >{SECRET}"));
     let server = Server::start_tcp(&[]);
     let with = |rule: &str, instead: &str, options: &str, expected: &[&str]| {
@@ -127,21 +177,60 @@ fn the_documented_user_passes_and_each_missing_right_is_found() {
         run(&server, &user.replace(rule, instead));
         finds(&server.url(), &format!("--user lock {options}"), expected);
     };
-    with("", "", "", &["note clients: were not compared", "note keys: not all keys"]);
+    with(
+        "",
+        "",
+        "",
+        &["note clients: were not compared", "note keys: not all keys"],
+    );
     with("+zadd", "", "", &["error rights: zadd"]);
-    with("&redlock-fifo:*", "", "", &["warning rights: cannot be notified"]);
-    with("+subscribe", "", "", &["warning rights: cannot be notified"]);
-    with("+pubsub|numsub", "", "", &["warning rights: a waiter has died"]);
+    with(
+        "&redlock-fifo:*",
+        "",
+        "",
+        &["warning rights: cannot be notified"],
+    );
+    with(
+        "+subscribe",
+        "",
+        "",
+        &["warning rights: cannot be notified"],
+    );
+    with(
+        "+pubsub|numsub",
+        "",
+        "",
+        &["warning rights: a waiter has died"],
+    );
     with("~*", "~app:* ~{app:*", "--key-prefix app: a", &[]);
-    with("~*", "~app:*", "--key-prefix app:", &["error rights: lacks permission for `~{app:*`"]);
-    with("~*", "~app:a", "--key-prefix app:", &["warning rights: may not access the key app:"]);
-    with("~*", "~app:a", "--key-prefix app: a", &["error rights: may not access the key {app:a}"]);
+    with(
+        "~*",
+        "~app:*",
+        "--key-prefix app:",
+        &["error rights: lacks permission for `~{app:*`"],
+    );
+    with(
+        "~*",
+        "~app:a",
+        "--key-prefix app:",
+        &["warning rights: may not access the key app:"],
+    );
+    with(
+        "~*",
+        "~app:a",
+        "--key-prefix app: a",
+        &["error rights: may not access the key {app:a}"],
+    );
 
     let refused = ["error rights: password is missing or wrong"];
     with(SECRET, "another", "", &refused);
     run(&server, &format!("CONFIG SET requirepass {SECRET}"));
     finds(&server.url(), "", &refused);
-    finds(&format!("redis://:wrong-{SECRET}@{}", host(&server)), "", &refused);
+    finds(
+        &format!("redis://:wrong-{SECRET}@{}", host(&server)),
+        "",
+        &refused,
+    );
     finds(&format!("redis://:{SECRET}@{}", host(&server)), "", &[]);
 }
 
@@ -156,7 +245,10 @@ fn a_server_that_refuses_writes_or_evicts_keys_is_found() {
     run(&server, "CONFIG SET min-replicas-to-write 0");
     // Without a limit, the policy has no effect.
     with("maxmemory-policy volatile-ttl", &[]);
-    with("maxmemory 1gb", &["error eviction: the server evicts keys (volatile-ttl)"]);
+    with(
+        "maxmemory 1gb",
+        &["error eviction: the server evicts keys (volatile-ttl)"],
+    );
     with("maxmemory-policy noeviction", &[]);
     with("maxmemory 1", &["error writes: OOM"]);
 }
@@ -164,9 +256,17 @@ fn a_server_that_refuses_writes_or_evicts_keys_is_found() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_version_hidden_replication_ids_and_a_wrong_clock_are_found() {
     let servers = servers(3);
-    let old = Proxy::replacing(&servers[0], &["INFO", "server"], &["ECHO", "redis_version:6.0.20"]);
+    let old = Proxy::replacing(
+        &servers[0],
+        &["INFO", "server"],
+        &["ECHO", "redis_version:6.0.20"],
+    );
     finds(&old.url(), "", &["error server: 6.0.20"]);
-    let hiding = Proxy::replacing(&servers[0], &["INFO", "replication"], &["ECHO", "role:master"]);
+    let hiding = Proxy::replacing(
+        &servers[0],
+        &["INFO", "replication"],
+        &["ECHO", "role:master"],
+    );
     let hidden = "warning replication: the replication ids";
     finds(&hiding.url(), "", &[hidden]);
     let nameless = Proxy::replacing(
@@ -179,9 +279,20 @@ async fn an_old_version_hidden_replication_ids_and_a_wrong_clock_are_found() {
     let time = "return { tostring(redis.call('TIME')[1] + 100), '0' }";
     let ahead = Proxy::replacing(&servers[1], &["TIME"], &["EVAL", time, "0"]);
     let nodes = [servers[2].url(), ahead.url(), hiding.url()].join(",");
-    let clock = format!("clocks: the clock of {} is", ahead.url().replace("redis://", ""));
-    finds(&nodes, "--restart-grace 150", &[&format!("error {clock}"), hidden]);
-    finds(&nodes, "--restart-grace 250", &[&format!("warning {clock}"), hidden]);
+    let clock = format!(
+        "clocks: the clock of {} is",
+        ahead.url().replace("redis://", "")
+    );
+    finds(
+        &nodes,
+        "--restart-grace 150",
+        &[&format!("error {clock}"), hidden],
+    );
+    finds(
+        &nodes,
+        "--restart-grace 250",
+        &[&format!("warning {clock}"), hidden],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -189,7 +300,11 @@ async fn a_load_balancer_in_front_of_several_servers_is_found() {
     let servers = servers(2);
     let balancer = Proxy::to(&servers[0]);
     balancer.point_to(&[&servers[0], &servers[1]]);
-    finds(&balancer.url(), "", &["error server: leads to several servers"]);
+    finds(
+        &balancer.url(),
+        "",
+        &["error server: leads to several servers"],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -201,21 +316,39 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     let direct = primary.url();
     let group = format!("redis+sentinel://{hosts}/locks?sentinel_count=2");
     // The long grace keeps the young server paused, however slow this machine is.
-    let (long, paused) =
-        ("--restart-grace 600", "error pause: started recently, so locks resume in");
-    let (bare, slow) =
-        ("warning sentinel: 2 of 2 known", "warning replication: down-after-milliseconds is 30s");
-    finds(&group, long, &[paused, bare, slow, "warning replication: has no replica"]);
-    sentinels.iter().for_each(|it| run(it, "SENTINEL SET locks down-after-milliseconds 10000"));
+    let (long, paused) = (
+        "--restart-grace 600",
+        "error pause: started recently, so locks resume in",
+    );
+    let (bare, slow) = (
+        "warning sentinel: 2 of 2 known",
+        "warning replication: down-after-milliseconds is 30s",
+    );
+    finds(
+        &group,
+        long,
+        &[paused, bare, slow, "warning replication: has no replica"],
+    );
+    sentinels
+        .iter()
+        .for_each(|it| run(it, "SENTINEL SET locks down-after-milliseconds 10000"));
 
     let replica = Server::start_tcp(&[]);
     replica.follow(&primary).await;
-    until("the replica is online", || primary.text(&["INFO", "replication"]).contains("online"))
-        .await;
-    until("sentinels watch", || primary.text(&["CLIENT", "LIST"]).contains(" sub=1 ")).await;
+    until("the replica is online", || {
+        primary.text(&["INFO", "replication"]).contains("online")
+    })
+    .await;
+    until("sentinels watch", || {
+        primary.text(&["CLIENT", "LIST"]).contains(" sub=1 ")
+    })
+    .await;
     let pause = |nodes: &str, options: &str, expected: &[&str]| {
         let server = &finds(nodes, options, expected)["servers"][0];
-        assert_eq!((text(&server["address"]), &server["replicas"]), (&*host(&primary), &json!(1)));
+        assert_eq!(
+            (text(&server["address"]), &server["replicas"]),
+            (&*host(&primary), &json!(1))
+        );
         server["failover_pause_ms"].as_u64().expect("a pause")
     };
     assert_eq!(pause(&group, long, &[paused, bare]), 603_000);
@@ -229,27 +362,59 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     }
     assert_eq!(primary.keys(), [""; 0], "looking joins no term");
 
-    finds(&direct, long, &[paused, "warning nodes: wait_after_cold_start is off", watched]);
-    finds(&group, "--restart-grace 0", &[bare, "warning replication: restart_grace is zero"]);
+    finds(
+        &direct,
+        long,
+        &[
+            paused,
+            "warning nodes: wait_after_cold_start is off",
+            watched,
+        ],
+    );
+    finds(
+        &group,
+        "--restart-grace 0",
+        &[bare, "warning replication: restart_grace is zero"],
+    );
     finds(&replica.url(), "", &["error replication: is a replica"]);
     run(&primary, "ZADD :redlock-fifo:term:ends 9000000000000 dead");
-    finds(&group, long, &[paused, bare, "warning clients: ended without leaving"]);
+    finds(
+        &group,
+        long,
+        &[paused, bare, "warning clients: ended without leaving"],
+    );
     run(&primary, "DEL :redlock-fifo:term:ends");
     let with_dead = format!("redis+sentinel://{hosts},127.0.0.1:1/locks");
     finds(
         &with_dead,
         long,
-        &[paused, "warning sentinel: 127.0.0.1:1", "warning sentinel: 2 of 3 known"],
+        &[
+            paused,
+            "warning sentinel: 127.0.0.1:1",
+            "warning sentinel: 2 of 3 known",
+        ],
     );
     run(&replica, "CONFIG SET replica-read-only no");
-    finds(&group, long, &[paused, bare, "error replication: accepts writes as a replica"]);
+    finds(
+        &group,
+        long,
+        &[
+            paused,
+            bare,
+            "error replication: accepts writes as a replica",
+        ],
+    );
     run(&replica, "CONFIG SET replica-read-only yes");
     run(&replica, "CONFIG SET maxmemory 1gb");
     run(&replica, "CONFIG SET maxmemory-policy allkeys-lru");
     finds(
         &group,
         long,
-        &[paused, bare, &format!("error eviction: the replica {} evicts", host(&replica))],
+        &[
+            paused,
+            bare,
+            &format!("error eviction: the replica {} evicts", host(&replica)),
+        ],
     );
 }
 
@@ -265,7 +430,10 @@ async fn clients_that_disagree_are_found() {
     let _unrelated = connect(odd(builder(&servers[..1])).key_prefix("app:")).await;
     let other_database = format!("{}?db=1", servers[0].url());
     let elsewhere = connect(odd(unhurried().nodes([other_database]))).await;
-    let expected = ["note clients: but 8s here", "warning clients: another database is used"];
+    let expected = [
+        "note clients: but 8s here",
+        "warning clients: another database is used",
+    ];
     finds(&nodes, "--restart-grace 8", &expected);
     elsewhere.shutdown(TTL).await.expect("it holds nothing");
 
@@ -273,7 +441,12 @@ async fn clients_that_disagree_are_found() {
     let list = "warning clients: list of nodes is different";
     finds(&nodes, "", &[list]);
     let _odd = connect(odd(builder(&servers)).wait_after_cold_start(true)).await;
-    let settings = ["restart_grace", "wait_after_cold_start", "address_lag", "partitions"];
+    let settings = [
+        "restart_grace",
+        "wait_after_cold_start",
+        "address_lag",
+        "partitions",
+    ];
     let [a, b, c, d] = settings.map(|setting| format!("error clients: {setting} is "));
     finds(&nodes, "", &[list, &a, &b, &c, &d]);
 }
@@ -283,17 +456,28 @@ async fn the_tool_reads_the_services_variables_and_says_if_the_clients_disagree(
     let servers = servers(1);
     let service = connect(builder(&servers).key_prefix("app:")).await;
     let _guard = service.lock("r", TTL).await.expect("free");
-    finds(&servers[0].url(), "", &["warning clients: another key_prefix"]);
+    finds(
+        &servers[0].url(),
+        "",
+        &["warning clients: another key_prefix"],
+    );
     let show = |variables: &[(&str, &str)]| {
         let mut tool = command(&[], &["show", "r"]);
-        tool.env("LOCK_NODES", servers[0].url()).envs(variables.iter().copied());
+        tool.env("LOCK_NODES", servers[0].url())
+            .envs(variables.iter().copied());
         let (_, complaints, code) = outcome(tool.spawn().expect("it runs"));
         (complaints, code)
     };
     assert!(show(&[]).0.contains("another key_prefix"));
-    assert_eq!(show(&[("LOCK_KEY_PREFIX", "app:")]), (String::new(), Some(0)));
+    assert_eq!(
+        show(&[("LOCK_KEY_PREFIX", "app:")]),
+        (String::new(), Some(0))
+    );
     let (complaints, _) = show(&[("LOCK_KEY_PREFIX", "app:"), ("LOCK_ADDRESS_LAG", "9s")]);
-    assert!(complaints.contains("address_lag is 5s for a connected client"), "{complaints}");
+    assert!(
+        complaints.contains("address_lag is 5s for a connected client"),
+        "{complaints}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -301,7 +485,10 @@ async fn a_restart_that_pauses_only_the_connected_clients_is_found() {
     let servers = servers(1);
     let service = connect(builder(&servers).restart_grace(Duration::from_secs(600))).await;
     servers[0].restart();
-    until("the client is back", || service.health().to_string().contains("recently")).await;
+    until("the client is back", || {
+        service.health().to_string().contains("recently")
+    })
+    .await;
     finds(
         &servers[0].url(),
         "--restart-grace 600",
@@ -350,8 +537,9 @@ async fn a_cluster_is_checked_in_all_partitions() {
     finds(&url, options, &["note replication: too few shards"]);
 
     let keys = server.keys();
-    let locks =
-        keys.iter().filter_map(|key| key.split_once('}').filter(|it| it.1.contains("invoice")));
+    let locks = keys
+        .iter()
+        .filter_map(|key| key.split_once('}').filter(|it| it.1.contains("invoice")));
     let wrong = locks.map(|(tag, name)| {
         let stem = format!("{tag}}}{{{name}}}:redlock-fifo");
         run(&server, &format!("SET {stem}:queue text"));
@@ -360,7 +548,11 @@ async fn a_cluster_is_checked_in_all_partitions() {
     let [a, b, c] = wrong.collect::<Vec<_>>().try_into().expect("three locks");
     finds(&url, options, &[&a, &b, &c]);
     // The URL of a single member leads into the cluster too.
-    finds(&server.url(), options, &[&a, &b, &c, "warning clients: list of nodes is different"]);
+    finds(
+        &server.url(),
+        options,
+        &[&a, &b, &c, "warning clients: list of nodes is different"],
+    );
     drop(held);
 }
 
@@ -368,7 +560,10 @@ async fn a_cluster_is_checked_in_all_partitions() {
 fn an_exercise_takes_real_locks_and_reports_the_step_that_fails() {
     let server = Server::start_tcp(&[]);
     let report = finds(&server.url(), "--exercise", &[]);
-    assert_eq!(report["exercised"].as_array().expect("a list").last(), Some(&json!("a reconnect")));
+    assert_eq!(
+        report["exercised"].as_array().expect("a list").last(),
+        Some(&json!("a reconnect"))
+    );
     assert_eq!(test_support::left(std::slice::from_ref(&server)), [""; 0]);
 
     run(&server, "DEL :redlock-fifo:seq");
@@ -376,7 +571,10 @@ fn an_exercise_takes_real_locks_and_reports_the_step_that_fails() {
     finds(
         &server.url(),
         "--exercise",
-        &["error keys: :redlock-fifo:seq is a set", "error exercise: a free lock failed"],
+        &[
+            "error keys: :redlock-fifo:seq is a set",
+            "error exercise: a free lock failed",
+        ],
     );
 }
 
@@ -387,17 +585,26 @@ async fn sentinels_that_monitor_a_host_name_or_outnumber_the_url_are_found() {
     for sentinel in &sentinels {
         run(sentinel, "SENTINEL CONFIG SET resolve-hostnames yes");
         run(sentinel, "SENTINEL CONFIG SET announce-hostnames yes");
-        run(sentinel, &format!("SENTINEL MONITOR locks localhost {} 2", primary.port()));
+        run(
+            sentinel,
+            &format!("SENTINEL MONITOR locks localhost {} 2", primary.port()),
+        );
     }
     until_met(&sentinels).await;
     let service = Proxy::to(&sentinels[0]);
     service.point_to(&sentinels.each_ref());
     let address = service.url().replace("redis://", "");
 
-    let (told, _) = doctor(&format!("redis+sentinel://{address}/locks?sentinel_count=1"), "");
+    let (told, _) = doctor(
+        &format!("redis+sentinel://{address}/locks?sentinel_count=1"),
+        "",
+    );
 
     assert!(told.contains("the sentinels monitor a host name"), "{told}");
-    assert!(told.contains("2 sentinels reply, but the URL stands for 1"), "{told}");
+    assert!(
+        told.contains("2 sentinels reply, but the URL stands for 1"),
+        "{told}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -411,9 +618,17 @@ async fn the_clients_the_longest_waits_and_the_limits_of_the_checks_are_shown() 
 
     let (told, code) = doctor(&servers[0].url(), "");
 
-    let expected =
-        [", 2 clients", "2 locks in use", "stuck: held by web-1", "1 waiting", "not checked:"];
-    assert!(expected.iter().all(|part| told.contains(part)) && code == Some(0), "{told}");
+    let expected = [
+        ", 2 clients",
+        "2 locks in use",
+        "stuck: held by web-1",
+        "1 waiting",
+        "not checked:",
+    ];
+    assert!(
+        expected.iter().all(|part| told.contains(part)) && code == Some(0),
+        "{told}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -421,11 +636,17 @@ async fn a_user_that_a_replica_lacks_is_found() {
     let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
     let replica = Server::start_tcp(&[]);
     replica.follow(&primary).await;
-    run(&primary, &format!("ACL SETUSER ann on >{SECRET} ~* &* +@all"));
+    run(
+        &primary,
+        &format!("ACL SETUSER ann on >{SECRET} ~* &* +@all"),
+    );
     let report = || doctor(&primary.url(), "--user ann").0;
 
     assert!(report().contains("the password is missing or wrong, so locks would stop"));
-    run(&replica, &format!("ACL SETUSER ann on >{SECRET} ~* &* +@all -evalsha"));
+    run(
+        &replica,
+        &format!("ACL SETUSER ann on >{SECRET} ~* &* +@all -evalsha"),
+    );
     assert!(report().contains("lacks permission for `evalsha`, so locks would stop"));
     run(&replica, "ACL SETUSER ann +evalsha");
     assert!(!report().contains("locks would stop"));
@@ -440,18 +661,30 @@ async fn sentinels_that_could_not_agree_on_a_failover_are_found() {
     }
     let hosts = sentinels.each_ref().map(host).join(",");
 
-    let (told, _) = doctor(&format!("redis+sentinel://{hosts}/locks?sentinel_count=2"), "");
+    let (told, _) = doctor(
+        &format!("redis+sentinel://{hosts}/locks?sentinel_count=2"),
+        "",
+    );
 
-    assert!(told.contains("2 of 2 sentinels reach too few others for a failover"), "{told}");
+    assert!(
+        told.contains("2 of 2 sentinels reach too few others for a failover"),
+        "{told}"
+    );
 }
 
 #[test]
 fn the_advice_follows_from_the_cause_and_not_from_its_words() {
     let (told, _) = doctor("redis+sentinel://127.0.0.1:1/shards", "");
-    assert!(told.contains("leads to all sentinels") && !told.contains("CLUSTER"), "{told}");
+    assert!(
+        told.contains("leads to all sentinels") && !told.contains("CLUSTER"),
+        "{told}"
+    );
     assert!(!told.contains("no client"), "{told}");
 
     let server = Server::start_tcp(&[]);
-    let (told, _) = doctor(&format!("rediss://{}", host(&server)), "--node-timeout 500ms");
+    let (told, _) = doctor(
+        &format!("rediss://{}", host(&server)),
+        "--node-timeout 500ms",
+    );
     assert!(told.contains("no TLS, use redis://"), "{told}");
 }

@@ -12,7 +12,9 @@ const NAMES: [&str; 3] = ["invoice:0", "invoice:1", "invoice:2"];
 
 /// Adds the user `ann`, and forbids the default user to run scripts.
 fn restrict(server: &Server) {
-    server.command(&["ACL", "SETUSER", "ann", "on", ">sec,ret", "~*", "&*", "+@all"]);
+    server.command(&[
+        "ACL", "SETUSER", "ann", "on", ">sec,ret", "~*", "&*", "+@all",
+    ]);
     server.command(&["ACL", "SETUSER", "default", "-evalsha"]);
 }
 
@@ -24,9 +26,16 @@ pub(super) fn host(server: &Server) -> String {
 pub(super) async fn cluster() -> Server {
     let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
     let slots: Vec<_> = (0..16_384).map(|slot| slot.to_string()).collect();
-    let add = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
+    let add = ["CLUSTER", "ADDSLOTS"]
+        .into_iter()
+        .chain(slots.iter().map(String::as_str));
     server.command(&add.collect::<Vec<_>>());
-    until("it is up", || server.text(&["CLUSTER", "INFO"]).contains("cluster_state:ok")).await;
+    until("it is up", || {
+        server
+            .text(&["CLUSTER", "INFO"])
+            .contains("cluster_state:ok")
+    })
+    .await;
     server
 }
 
@@ -43,28 +52,50 @@ pub(super) fn sentinels(primary: &Server) -> [Server; 2] {
 
 /// Waits until two sentinels know each other.
 pub(super) async fn until_met(sentinels: &[Server; 2]) {
-    let have_met = || sentinels.iter().all(|one| one.info("master0").contains("sentinels=2"));
+    let have_met = || {
+        sentinels
+            .iter()
+            .all(|one| one.info("master0").contains("sentinels=2"))
+    };
     until("the sentinels meet", have_met).await;
 }
 
 /// Holds a lock in each of three partitions, and has the program find them at `url`.
 async fn finds_the_locks(url: &str) {
-    let builder = FifoRedlock::builder().nodes([url]).partitions(3).restart_grace(Duration::ZERO);
+    let builder = FifoRedlock::builder()
+        .nodes([url])
+        .partitions(3)
+        .restart_grace(Duration::ZERO);
     let builder = builder.credentials(|_| redlock_fifo::Credentials::new("ann", "sec,ret"));
     let redlock = builder.connect().await.expect("connected");
-    let _held = redlock.lock_all(NAMES, Duration::from_secs(60)).await.expect("free");
+    let _held = redlock
+        .lock_all(NAMES, Duration::from_secs(60))
+        .await
+        .expect("free");
 
     let ask = |url: &str, password: &str, args: &[&str]| {
         let mut tool = command(
             &[],
-            &[args, &["--partitions", "3", "--restart-grace", "0", "--user", "ann"]].concat(),
+            &[
+                args,
+                &["--partitions", "3", "--restart-grace", "0", "--user", "ann"],
+            ]
+            .concat(),
         );
-        outcome(tool.env("REDIS_URLS", url).env("REDISCLI_AUTH", password).spawn().expect("runs"))
+        outcome(
+            tool.env("REDIS_URLS", url)
+                .env("REDISCLI_AUTH", password)
+                .spawn()
+                .expect("runs"),
+        )
     };
     let (told, complaints, code) = ask(url, "sec,ret", &["list", "--json"]);
     assert_eq!(code, Some(0), "{complaints}");
     let listed: Vec<Value> = serde_json::from_str(&told).expect("JSON");
-    assert_eq!(listed.iter().map(|lock| &lock["name"]).collect::<Vec<_>>(), NAMES);
+    assert_eq!(
+        listed.iter().map(|lock| &lock["name"]).collect::<Vec<_>>(),
+        NAMES
+    );
     // A password in the URL takes precedence.
     let with_login = url.replacen("://", "://ann:sec,ret@", 1);
     for name in NAMES {
@@ -96,5 +127,8 @@ async fn the_password_from_the_environment_is_for_the_primary_and_not_for_its_se
         sentinel.command(&["ACL", "SETUSER", "default", "resetpass", ">other"]);
     }
     let hosts = sentinels.each_ref().map(host).join(",");
-    finds_the_locks(&format!("redis+sentinel://{hosts}/locks?sentinel_password=other")).await;
+    finds_the_locks(&format!(
+        "redis+sentinel://{hosts}/locks?sentinel_password=other"
+    ))
+    .await;
 }

@@ -45,14 +45,24 @@ pub(super) fn outline(servers: &[Server], args: &[&str]) -> Vec<String> {
     assert_eq!(code, Some(0), "{told}");
     told.lines()
         .map(|line| {
-            line.split(", asked").next().expect("a part").trim().trim_start_matches("id ").into()
+            line.split(", asked")
+                .next()
+                .expect("a part")
+                .trim()
+                .trim_start_matches("id ")
+                .into()
         })
         .collect()
 }
 
 /// A client with a name that is easy to read.
 pub(super) async fn named(servers: &[Server], name: &str) -> FifoRedlock {
-    unhurried().nodes(urls(servers)).client_name(name).connect().await.expect("connected")
+    unhurried()
+        .nodes(urls(servers))
+        .client_name(name)
+        .connect()
+        .await
+        .expect("connected")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,12 +78,19 @@ async fn all_locks_are_listed_by_name() {
         guards.push(web.lock(name, TTL).await.expect("free"));
     }
     let _waits = web.lock("a b", TTL).enqueue().await.expect("room");
-    let apart = builder(&servers).key_prefix("app:").connect().await.expect("connected");
+    let apart = builder(&servers)
+        .key_prefix("app:")
+        .connect()
+        .await
+        .expect("connected");
     let _held = apart.lock("a*", TTL).await.expect("free");
 
     let (told, code) = ask(&servers, &["list"]);
     assert_eq!(code, Some(0));
-    let rows: Vec<Vec<&str>> = told.lines().map(|line| line.split('\t').collect()).collect();
+    let rows: Vec<Vec<&str>> = told
+        .lines()
+        .map(|line| line.split('\t').collect())
+        .collect();
     let name_holder_waiting: Vec<_> = rows.iter().map(|row| (row[0], row[1], row[3])).collect();
     let other = rows[1][1];
     let expected = [
@@ -86,10 +103,16 @@ async fn all_locks_are_listed_by_name() {
     assert!(rows.iter().all(|row| row[2].ends_with('s')), "{told}");
 
     let (told, _) = ask(&servers, &["--key-prefix", "app:", "list"]);
-    assert!(told.starts_with("a*\t") && told.lines().count() == 1, "{told}");
+    assert!(
+        told.starts_with("a*\t") && told.lines().count() == 1,
+        "{told}"
+    );
     let (told, _) = read(&servers, &["list"]);
     let first = &told[0];
-    assert_eq!((&first["name"], &first["waiting"]), (&json!("a b"), &json!(1)));
+    assert_eq!(
+        (&first["name"], &first["waiting"]),
+        (&json!("a b"), &json!(1))
+    );
     assert_eq!(first["holders"][0]["client"], json!("web-1"));
 
     // The reader closes the pipe early, as `head` does.
@@ -113,8 +136,14 @@ async fn one_lock_is_shown_with_its_queue() {
     assert_eq!(code, Some(0));
     let lines: Vec<&str> = told.lines().collect();
     assert_eq!((lines.len(), lines[0]), (5, "nightly, 1 waiting"));
-    assert!(lines[1].starts_with("  held by web-1 [job 7], asked "), "{told}");
-    assert_eq!(lines[2].trim(), format!("id {}", holder.replace('\t', "\\t")));
+    assert!(
+        lines[1].starts_with("  held by web-1 [job 7], asked "),
+        "{told}"
+    );
+    assert_eq!(
+        lines[2].trim(),
+        format!("id {}", holder.replace('\t', "\\t"))
+    );
     assert!(lines[3].starts_with("  1. web-1, asked "), "{told}");
     assert_eq!(lines[4].trim(), format!("id {waiter}"));
 
@@ -125,17 +154,28 @@ async fn one_lock_is_shown_with_its_queue() {
         (&told["holders"][0]["id"], &told["waiters"][0]["id"]),
         (&json!(holder), &json!(waiter))
     );
-    assert!(told["holders"][0]["ttl_ms"].as_u64().is_some_and(|left| left <= 10_000));
+    assert!(
+        told["holders"][0]["ttl_ms"]
+            .as_u64()
+            .is_some_and(|left| left <= 10_000)
+    );
     assert!(told["holders"][0]["asked_unix_ms"].as_u64() > Some(1_700_000_000_000));
     assert_eq!(told["holders"][0]["label"], json!("job 7"));
     assert_eq!(told["nodes"][0]["error"], json!(null));
-    assert!(told["nodes"][2]["error"].as_str().is_some_and(|it| it == "connection refused"));
+    assert!(
+        told["nodes"][2]["error"]
+            .as_str()
+            .is_some_and(|it| it == "connection refused")
+    );
 
     assert_eq!(ask(&servers[..2], &["show", "idle"]).1, Some(1));
     servers[1].kill();
     let (told, complaint, code) = outcome(start(&servers, &["show", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(69)));
-    assert!(complaint.starts_with("redlock-fifo: cannot reach Redis; unix:"), "{complaint}");
+    assert!(
+        complaint.starts_with("redlock-fifo: cannot reach Redis; unix:"),
+        "{complaint}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,21 +190,37 @@ async fn s1_a_revoked_lock_is_handed_on_after_its_ttl() {
     assert_eq!(guard.lost().await, LeaseLost::Revoked);
     let lost = now();
     let _served = next.acquire().await.expect("served");
-    assert!(now() - lost > Duration::from_secs(2), "not before the ttl was over");
+    assert!(
+        now() - lost > Duration::from_secs(2),
+        "not before the ttl was over"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_is_revoked_only_once_but_can_then_be_freed() {
     let servers = servers(1);
     let web = named(&servers, "web-1").await;
-    let _guard = web.lock("nightly", Duration::from_secs(60)).await.expect("free");
+    let _guard = web
+        .lock("nightly", Duration::from_secs(60))
+        .await
+        .expect("free");
     assert_eq!(ask(&servers, &["revoke", "nightly"]).1, Some(0));
     let (told, complaint, code) = outcome(start(&servers, &["revoke", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
     assert!(complaint.contains("already revoked"), "{complaint}");
-    assert_eq!(read(&servers, &["show", "nightly"]).0["holders"][0]["revoked"], json!(true));
+    assert_eq!(
+        read(&servers, &["show", "nightly"]).0["holders"][0]["revoked"],
+        json!(true)
+    );
     assert_eq!(ask(&servers, &["revoke", "nightly", "--now"]).1, Some(0));
-    assert!(web.admin().inspect("nightly").await.expect("a quorum").holders().is_empty());
+    assert!(
+        web.admin()
+            .inspect("nightly")
+            .await
+            .expect("a quorum")
+            .holders()
+            .is_empty()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -174,13 +230,19 @@ async fn a_lock_can_be_revoked_at_once_and_only_from_its_holder() {
     let (told, complaint, code) = outcome(start(&servers, &["revoke", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(1)), "{complaint}");
 
-    let guard = web.lock("nightly", Duration::from_secs(60)).await.expect("free");
+    let guard = web
+        .lock("nightly", Duration::from_secs(60))
+        .await
+        .expect("free");
     let mut next = web.lock("nightly", TTL).enqueue().await.expect("room");
     let wrong = ["revoke", "nightly", "--now", "--holder", "somebody else"];
     let (_, complaint, code) = outcome(start(&servers, &wrong));
     assert_eq!(code, Some(1));
     let first = "redlock-fifo: nightly: somebody else does not hold the lock\n";
-    assert!(complaint.starts_with(first) && complaint.contains("held by web-1"), "{complaint}");
+    assert!(
+        complaint.starts_with(first) && complaint.contains("held by web-1"),
+        "{complaint}"
+    );
     guard.verify().await.expect("held");
 
     let seen = web.admin().inspect("nightly").await.expect("a quorum");
@@ -190,34 +252,71 @@ async fn a_lock_can_be_revoked_at_once_and_only_from_its_holder() {
     let (told, _, code) = outcome(start(&servers, &args));
     assert_eq!(code, Some(0));
     let told: Value = serde_json::from_str(&told).expect("JSON");
-    assert_eq!(told, json!({"name": "nightly", "holder_id": id, "revoked": true}));
+    assert_eq!(
+        told,
+        json!({"name": "nightly", "holder_id": id, "revoked": true})
+    );
     let taken = now();
     let _served = next.acquire().await.expect("served");
-    assert!(now() - taken < Duration::from_secs(10), "long before the ttl was over");
+    assert!(
+        now() - taken < Duration::from_secs(10),
+        "long before the ttl was over"
+    );
 }
 
 /// The id of a request with a label contains a tab, which `show` escapes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_id_can_be_copied_from_show_to_revoke() {
     let servers = servers(1);
-    let guard = client(&servers).await.lock("nightly", TTL).label("job 7").await.expect("free");
+    let guard = client(&servers)
+        .await
+        .lock("nightly", TTL)
+        .label("job 7")
+        .await
+        .expect("free");
     let (shown, _) = ask(&servers, &["show", "nightly"]);
-    let id = shown.lines().nth(2).expect("an id").trim().trim_start_matches("id ");
+    let id = shown
+        .lines()
+        .nth(2)
+        .expect("an id")
+        .trim()
+        .trim_start_matches("id ");
     // An unset shell variable gives an empty prefix, which would match every id.
-    assert_eq!(outcome(start(&servers, &["revoke", "nightly", "--holder", ""])).2, Some(2));
-    assert_eq!(ask(&servers, &["revoke", "nightly", "--holder", id]).1, Some(0));
+    assert_eq!(
+        outcome(start(&servers, &["revoke", "nightly", "--holder", ""])).2,
+        Some(2)
+    );
+    assert_eq!(
+        ask(&servers, &["revoke", "nightly", "--holder", id]).1,
+        Some(0)
+    );
     assert_eq!(guard.lost().await, LeaseLost::Revoked);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_can_be_revoked_by_its_client_name_if_that_is_unique() {
     let servers = servers(1);
-    let named = |name| FifoRedlock::builder().nodes([servers[0].url()]).client_name(name).connect();
+    let named = |name| {
+        FifoRedlock::builder()
+            .nodes([servers[0].url()])
+            .client_name(name)
+            .connect()
+    };
     let (one, two) = (named("web-1").await.unwrap(), named("web-2").await.unwrap());
     let read = |redlock: &FifoRedlock| redlock.lock("config", Duration::from_secs(3)).shared();
-    let guards = [read(&one).await.unwrap(), read(&two).await.unwrap(), read(&two).await.unwrap()];
-    assert_eq!(outcome(start(&servers, &["revoke", "config", "--holder", "web-2"])).2, Some(1));
-    assert_eq!(outcome(start(&servers, &["revoke", "config", "--holder", "web-1"])).2, Some(0));
+    let guards = [
+        read(&one).await.unwrap(),
+        read(&two).await.unwrap(),
+        read(&two).await.unwrap(),
+    ];
+    assert_eq!(
+        outcome(start(&servers, &["revoke", "config", "--holder", "web-2"])).2,
+        Some(1)
+    );
+    assert_eq!(
+        outcome(start(&servers, &["revoke", "config", "--holder", "web-1"])).2,
+        Some(0)
+    );
     assert_eq!(guards[0].lost().await, LeaseLost::Revoked);
 }
 
@@ -227,7 +326,10 @@ async fn a_password_comes_from_the_environment() {
     let with = |password: &str, url: String| {
         let mut show = command(&[], &["show", "idle"]);
         outcome(
-            show.env("REDIS_URLS", url).env("REDISCLI_AUTH", password).spawn().expect("it runs"),
+            show.env("REDIS_URLS", url)
+                .env("REDISCLI_AUTH", password)
+                .spawn()
+                .expect("it runs"),
         )
     };
     assert_eq!(with("sec:ret/", server.url()).2, Some(1));
@@ -238,32 +340,54 @@ async fn a_password_comes_from_the_environment() {
         "{complaint}"
     );
     // The password in the URL takes precedence.
-    assert_eq!(with("wrong-one", server.url() + "?pass=sec%3Aret%2F").2, Some(1));
+    assert_eq!(
+        with("wrong-one", server.url() + "?pass=sec%3Aret%2F").2,
+        Some(1)
+    );
     let mut help = command(&[], &["--help"]);
-    let (told, _, code) =
-        outcome(help.env("REDIS_URLS", "redis://:secret@a").spawn().expect("it runs"));
+    let (told, _, code) = outcome(
+        help.env("REDIS_URLS", "redis://:secret@a")
+            .spawn()
+            .expect("it runs"),
+    );
     assert_eq!(code, Some(0));
-    assert!(!told.contains("secret") && told.contains("Examples:"), "{told}");
+    assert!(
+        !told.contains("secret") && told.contains("Examples:"),
+        "{told}"
+    );
 }
 
 /// Runs each command line in `operating.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_commands_in_the_manual_work() {
     let page = include_str!("../../src/docs/operating.md");
-    let quoted = page.split('`').filter(|code| code.starts_with("redlock-fifo "));
+    let quoted = page
+        .split('`')
+        .filter(|code| code.starts_with("redlock-fifo "));
     let lines: Vec<&str> = quoted.filter(|line| line.contains("$NAME")).collect();
     assert!(lines.len() >= 4, "{lines:?}");
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
-    let _guard = web.lock("a b", Duration::from_secs(60)).await.expect("free");
+    let _guard = web
+        .lock("a b", Duration::from_secs(60))
+        .await
+        .expect("free");
     let program = PathBuf::from(env!("CARGO_BIN_EXE_redlock-fifo"));
     for line in lines {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("PATH=$FOLDER:$PATH; {line}")]);
-        shell.env("FOLDER", program.parent().expect("a folder")).env("NAME", "a b");
-        let done = shell.env("REDIS_URLS", urls(&servers).join(",")).output().expect("a shell");
+        shell
+            .env("FOLDER", program.parent().expect("a folder"))
+            .env("NAME", "a b");
+        let done = shell
+            .env("REDIS_URLS", urls(&servers).join(","))
+            .output()
+            .expect("a shell");
         let told = String::from_utf8_lossy(&done.stdout);
-        assert!(done.status.success() && told.starts_with("a b"), "{line}: {told}");
+        assert!(
+            done.status.success() && told.starts_with("a b"),
+            "{line}: {told}"
+        );
     }
 }
 
@@ -281,12 +405,19 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
     assert_eq!(lines(&[])[0], "nightly, 1 waiting", "all that there are");
     let told = lines(&["nightly", "idle", "--once"]);
     let seen = redlock.admin().inspect("nightly").await.expect("a quorum");
-    let name =
-        seen.holders().first().and_then(|holder| holder.client_name()).expect("ours").to_owned();
+    let name = seen
+        .holders()
+        .first()
+        .and_then(|holder| holder.client_name())
+        .expect("ours")
+        .to_owned();
     let [head, holder, waiter, idle, nobody] = &*told else {
         panic!("{told:#?}");
     };
-    assert_eq!((head.as_str(), idle.as_str()), ("nightly, 1 waiting", "idle, 0 waiting"));
+    assert_eq!(
+        (head.as_str(), idle.as_str()),
+        ("nightly, 1 waiting", "idle, 0 waiting")
+    );
     // The ages depend on how fast the program started.
     let age = |line: &str, start: &str| -> u64 {
         let rest = line.strip_prefix(start).unwrap_or_else(|| panic!("{line}"));
@@ -309,8 +440,14 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
     assert_eq!(differing(), [other.as_str()]);
     servers[2].kill();
     let told = differing();
-    assert_eq!(told[..2], [node(0) + "held by " + &name + ", 1 waiting", other]);
-    assert!(told[2].starts_with(&(node(2) + "connection refused")), "{told:?}");
+    assert_eq!(
+        told[..2],
+        [node(0) + "held by " + &name + ", 1 waiting", other]
+    );
+    assert!(
+        told[2].starts_with(&(node(2) + "connection refused")),
+        "{told:?}"
+    );
     drop((guard, waits));
 }
 
@@ -318,14 +455,31 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
 async fn a_semaphore_is_shown_with_its_permits_and_labels() {
     let servers = servers(1);
     let vendor = named(&servers, "web-1").await.semaphore("vendor", 3);
-    let permit = vendor.acquire_many(2, TTL).label("import").await.expect("free");
-    let _waits = vendor.acquire_many(3, TTL).label("export").enqueue().await.expect("room");
+    let permit = vendor
+        .acquire_many(2, TTL)
+        .label("import")
+        .await
+        .expect("free");
+    let _waits = vendor
+        .acquire_many(3, TTL)
+        .label("export")
+        .enqueue()
+        .await
+        .expect("room");
     let (told, _) = ask(&servers, &["list"]);
     let row = "vendor\t2 of 3 permits: web-1 [import]\t";
     assert!(told.starts_with(row) && told.ends_with("s\t1\n"), "{told}");
 
-    let (holder, waiter) = ("- web-1 [import] (2 permits)", "1. web-1 [export] (3 permits)");
-    let expected = ["vendor, 1 waiting", "held by 2 of 3 permits", holder, waiter];
+    let (holder, waiter) = (
+        "- web-1 [import] (2 permits)",
+        "1. web-1 [export] (3 permits)",
+    );
+    let expected = [
+        "vendor, 1 waiting",
+        "held by 2 of 3 permits",
+        holder,
+        waiter,
+    ];
     assert_eq!(outline(&servers, &["top"]), expected);
     let shown = outline(&servers, &["show", "vendor"]);
     assert_eq!([0, 1, 2, 4].map(|line| &shown[line]), expected);
@@ -333,20 +487,39 @@ async fn a_semaphore_is_shown_with_its_permits_and_labels() {
     let fields = |request: &Value| {
         json!(["mode", "permits", "total_permits", "label", "revoked"].map(|field| &request[field]))
     };
-    let (listed, told) = (read(&servers, &["list"]).0, read(&servers, &["show", "vendor"]).0);
+    let (listed, told) = (
+        read(&servers, &["list"]).0,
+        read(&servers, &["show", "vendor"]).0,
+    );
     for lock in [&listed[0], &told] {
-        assert_eq!(fields(&lock["holders"][0]), json!(["permits", 2, 3, "import", false]));
+        assert_eq!(
+            fields(&lock["holders"][0]),
+            json!(["permits", 2, 3, "import", false])
+        );
     }
-    assert_eq!(fields(&told["waiters"][0]), json!(["permits", 3, 3, "export", false]));
+    assert_eq!(
+        fields(&told["waiters"][0]),
+        json!(["permits", 3, 3, "export", false])
+    );
 
-    assert_eq!(ask(&servers, &["revoke", "vendor", "--holder", &shown[3]]).1, Some(0));
-    assert_eq!(permit.verify().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Revoked));
+    assert_eq!(
+        ask(&servers, &["revoke", "vendor", "--holder", &shown[3]]).1,
+        Some(0)
+    );
+    assert_eq!(
+        permit.verify().await.unwrap_err().kind(),
+        &ErrorKind::Lost(LeaseLost::Revoked)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoke_reports_no_success_from_a_minority() {
     let servers = servers(3);
-    let _guard = client(&servers).await.lock("nightly", TTL).await.expect("free");
+    let _guard = client(&servers)
+        .await
+        .lock("nightly", TTL)
+        .await
+        .expect("free");
     let held = |server: &Server| server.number(&["EXISTS", "nightly"]) == 1;
     until("all nodes have voted", || servers.iter().all(held)).await;
     let fails = |args: &[&str]| {
@@ -359,7 +532,11 @@ async fn revoke_reports_no_success_from_a_minority() {
         server.break_disk().await;
     }
     fails(&["--json"]);
-    assert!(servers[0].text(&["GET", "nightly"]).starts_with("taken away"));
+    assert!(
+        servers[0]
+            .text(&["GET", "nightly"])
+            .starts_with("taken away")
+    );
     servers[1..].iter().for_each(Server::kill);
     fails(&["--now"]);
 }
@@ -369,13 +546,19 @@ fn top_ends_on_q_or_a_signal_and_restores_the_terminal() {
     let servers = servers(1);
     for signal in [None, Some(Signal::TERM)] {
         let mut user = File::from(pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
-        pty::grantpt(&user).and_then(|()| pty::unlockpt(&user)).expect("a terminal");
+        pty::grantpt(&user)
+            .and_then(|()| pty::unlockpt(&user))
+            .expect("a terminal");
         let path = pty::ptsname(&user, []).expect("a name");
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let terminal = open(path, flags, Mode::empty()).expect("a terminal");
         let modes = || tcgetattr(&terminal).expect("settings").local_modes;
         let (before, end) = (modes(), || terminal.try_clone().expect("a copy"));
-        let top = command(&servers, &["top"]).stdin(end()).stdout(end()).spawn().expect("it runs");
+        let top = command(&servers, &["top"])
+            .stdin(end())
+            .stdout(end())
+            .spawn()
+            .expect("it runs");
 
         let (screen, (sender, lines)) = (user.try_clone().expect("a copy"), mpsc::channel());
         let mut printed = BufReader::new(screen).lines().map_while(Result::ok);
@@ -389,7 +572,10 @@ fn top_ends_on_q_or_a_signal_and_restores_the_terminal() {
             Some(signal) => kill_process(Pid::from_child(&top), signal).expect("it lives"),
             None => user.write_all(b"q").expect("a key"),
         }
-        assert_eq!(outcome(top).2, Some(signal.map_or(0, |signal| 128 + signal.as_raw())));
+        assert_eq!(
+            outcome(top).2,
+            Some(signal.map_or(0, |signal| 128 + signal.as_raw()))
+        );
         assert_eq!(modes(), before);
     }
 }
@@ -399,8 +585,11 @@ fn bash_completes_the_options_of_a_command() {
     let (script, _) = ask(&[], &["completions", "bash"]);
     let complete = "COMP_WORDS=(redlock-fifo doctor --js) COMP_CWORD=2
         _redlock__fifo redlock-fifo --js doctor; echo $COMPREPLY";
-    let mut bash =
-        Command::new("bash").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("bash");
+    let mut bash = Command::new("bash")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("bash");
     bash.stdin
         .take()
         .expect("piped")

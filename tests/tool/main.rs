@@ -29,11 +29,17 @@ fn command(servers: &[Server], args: &[&str]) -> Command {
     if !args.contains(&"--node-timeout") {
         command.args(["--node-timeout", "10s"]);
     }
-    command.args(args).env_remove("REDIS_URLS").env_remove("REDISCLI_AUTH");
+    command
+        .args(args)
+        .env_remove("REDIS_URLS")
+        .env_remove("REDISCLI_AUTH");
     if !servers.is_empty() {
         command.env("REDIS_URLS", urls(servers).join(","));
     }
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
@@ -44,7 +50,11 @@ fn outcome(child: Child) -> (String, String, Option<i32>) {
     let output = ended.recv_timeout(TIMEOUT).expect("it ends in time");
     let output = output.expect("it ends");
     let text = |bytes| String::from_utf8(bytes).expect("a text");
-    (text(output.stdout), text(output.stderr), output.status.code())
+    (
+        text(output.stdout),
+        text(output.stderr),
+        output.status.code(),
+    )
 }
 
 fn first_line(from: &mut Option<impl Read>) -> String {

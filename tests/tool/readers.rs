@@ -24,25 +24,46 @@ const TTL: Duration = Duration::from_secs(600);
 /// A shared lease that is held on all nodes, and its holder id.
 async fn reader(servers: &[Server], name: &str) -> (LockGuard, String) {
     let redlock = named(servers, name).await;
-    let guard = redlock.lock(NAME, TTL).shared().label("load").await.expect("no writer");
+    let guard = redlock
+        .lock(NAME, TTL)
+        .shared()
+        .label("load")
+        .await
+        .expect("no writer");
     let ids = async || -> Vec<String> {
         let seen = redlock.admin().inspect(NAME).await.expect("a quorum");
-        let votes = seen.nodes().flat_map(|(_, view)| view.map_or(&[][..], |view| view.holders()));
+        let votes = seen
+            .nodes()
+            .flat_map(|(_, view)| view.map_or(&[][..], |view| view.holders()));
         let own = votes.filter(|vote| vote.client_name() == Some(name));
         own.map(|vote| vote.id().to_owned()).collect()
     };
-    eventually("all nodes have voted", async || ids().await.len() == servers.len()).await;
+    eventually("all nodes have voted", async || {
+        ids().await.len() == servers.len()
+    })
+    .await;
     (guard, ids().await.remove(0))
 }
 
 /// Runs a command that prints its token, and ends when its input is closed.
 fn run(servers: &[Server], options: &[&str]) -> Child {
-    let args = [&["run", NAME], options, &["--", "sh", "-c", "echo $FENCING_TOKEN; cat"]].concat();
-    command(servers, &args).stdin(Stdio::piped()).spawn().expect("it runs")
+    let args = [
+        &["run", NAME],
+        options,
+        &["--", "sh", "-c", "echo $FENCING_TOKEN; cat"],
+    ]
+    .concat();
+    command(servers, &args)
+        .stdin(Stdio::piped())
+        .spawn()
+        .expect("it runs")
 }
 
 fn token(child: &mut Child) -> u64 {
-    first_line(&mut child.stdout).trim().parse().expect("a token")
+    first_line(&mut child.stdout)
+        .trim()
+        .parse()
+        .expect("a token")
 }
 
 /// An id as the tool prints it.
@@ -51,7 +72,11 @@ fn escaped(id: &str) -> String {
 }
 
 fn column(rows: &Value, field: &str) -> Value {
-    rows.as_array().expect("a list").iter().map(|row| row[field].clone()).collect()
+    rows.as_array()
+        .expect("a list")
+        .iter()
+        .map(|row| row[field].clone())
+        .collect()
 }
 
 #[test]
@@ -91,11 +116,20 @@ fn s6_s7_f5_shared_commands_run_together_and_never_beside_an_exclusive_one() {
 async fn readers_and_shared_waiters_are_listed_and_shown() {
     let servers = servers(3);
     let (_first, first) = reader(&servers, "web-1").await;
-    assert!(ask(&servers, &["list"]).0.starts_with("config\t1 reader: web-1 [load]\t"));
+    assert!(
+        ask(&servers, &["list"])
+            .0
+            .starts_with("config\t1 reader: web-1 [load]\t")
+    );
     let (_second, second) = reader(&servers, "web-2").await;
     let admin = named(&servers, "admin").await;
     let _writer = admin.lock(NAME, TTL).enqueue().await.expect("room");
-    let _later = admin.lock(NAME, TTL).shared().enqueue().await.expect("room");
+    let _later = admin
+        .lock(NAME, TTL)
+        .shared()
+        .enqueue()
+        .await
+        .expect("room");
     until_in_queue_for(&servers, NAME, 2).await;
 
     let (told, code) = ask(&servers, &["list"]);
@@ -104,34 +138,75 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
     assert!(told.starts_with(row) && told.ends_with("s\t2\n"), "{told}");
 
     let top = outline(&servers, &["top"]);
-    let held = ["held by 2 readers", "- web-1 [load] (shared)", "- web-2 [load] (shared)"];
+    let held = [
+        "held by 2 readers",
+        "- web-1 [load] (shared)",
+        "- web-2 [load] (shared)",
+    ];
     assert_eq!(
         top,
-        [&["config, 2 waiting"], &held[..], &["1. admin", "2. admin (shared)"]].concat()
+        [
+            &["config, 2 waiting"],
+            &held[..],
+            &["1. admin", "2. admin (shared)"]
+        ]
+        .concat()
     );
     let lines = outline(&servers, &["show", NAME]);
-    assert_eq!(lines[1..6], [held[0], held[1], &escaped(&first), held[2], &escaped(&second)]);
+    assert_eq!(
+        lines[1..6],
+        [
+            held[0],
+            held[1],
+            &escaped(&first),
+            held[2],
+            &escaped(&second)
+        ]
+    );
     assert_eq!([&lines[6], &lines[8]], [&top[4], &top[5]]);
 
-    let (listed, shown) = (read(&servers, &["list"]).0, read(&servers, &["show", NAME]).0);
+    let (listed, shown) = (
+        read(&servers, &["list"]).0,
+        read(&servers, &["show", NAME]).0,
+    );
     for lock in [&listed[0], &shown] {
         assert_eq!(lock["waiting"], json!(2));
-        assert_eq!(column(&lock["holders"], "mode"), json!(["shared", "shared"]));
+        assert_eq!(
+            column(&lock["holders"], "mode"),
+            json!(["shared", "shared"])
+        );
         assert_eq!(column(&lock["holders"], "id"), json!([first, second]));
-        assert_eq!(column(&lock["holders"], "client"), json!(["web-1", "web-2"]));
+        assert_eq!(
+            column(&lock["holders"], "client"),
+            json!(["web-1", "web-2"])
+        );
         assert_eq!(column(&lock["holders"], "label"), json!(["load", "load"]));
     }
-    assert_eq!(column(&shown["waiters"], "mode"), json!(["exclusive", "shared"]));
+    assert_eq!(
+        column(&shown["waiters"], "mode"),
+        json!(["exclusive", "shared"])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_revoked_only_from_the_reader_that_is_named() {
     let servers = servers(3);
-    let readers = [reader(&servers, "web-1").await, reader(&servers, "web-2").await];
-    let mut writer = client(&servers).await.lock(NAME, TTL).enqueue().await.expect("room");
+    let readers = [
+        reader(&servers, "web-1").await,
+        reader(&servers, "web-2").await,
+    ];
+    let mut writer = client(&servers)
+        .await
+        .lock(NAME, TTL)
+        .enqueue()
+        .await
+        .expect("room");
     let (told, complaint, code) = outcome(start(&servers, &["revoke", NAME, "--now"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
-    assert!(complaint.contains("pass one of these ids to --holder"), "{complaint}");
+    assert!(
+        complaint.contains("pass one of these ids to --holder"),
+        "{complaint}"
+    );
 
     for (guard, id) in readers {
         assert!(complaint.contains(&escaped(&id)), "{complaint}");
@@ -140,7 +215,10 @@ async fn a_lease_is_revoked_only_from_the_reader_that_is_named() {
         let (told, code) = ask(&servers, &["revoke", NAME, "--now", "--holder", &id]);
         assert_eq!(code, Some(0));
         assert!(told.contains(&escaped(&id)), "{told}");
-        assert_eq!(guard.verify().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Revoked));
+        assert_eq!(
+            guard.verify().await.unwrap_err().kind(),
+            &ErrorKind::Lost(LeaseLost::Revoked)
+        );
     }
     let _served = writer.acquire().await.expect("served");
 }
@@ -152,13 +230,29 @@ async fn s6_a_lease_that_is_revoked_from_a_reader_keeps_writers_out_for_its_ttl(
     let (second, _) = reader(&servers, "web-2").await;
     let (told, code) = read(&servers, &["revoke", NAME, "--holder", &id]);
     assert_eq!((&told["revoked"], code), (&json!(true), Some(0)));
-    assert_eq!(first.verify().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Revoked));
+    assert_eq!(
+        first.verify().await.unwrap_err().kind(),
+        &ErrorKind::Lost(LeaseLost::Revoked)
+    );
     let (told, _) = ask(&servers, &["list"]);
-    assert!(told.starts_with("config\t2 readers: nobody (revoked), web-2 [load]\t"), "{told}");
+    assert!(
+        told.starts_with("config\t2 readers: nobody (revoked), web-2 [load]\t"),
+        "{told}"
+    );
 
     drop(first);
     second.release().await.expect("held");
-    assert!(client(&servers).await.try_lock(NAME, TTL).await.expect("a quorum").is_none());
+    assert!(
+        client(&servers)
+            .await
+            .try_lock(NAME, TTL)
+            .await
+            .expect("a quorum")
+            .is_none()
+    );
     let (told, _) = ask(&servers, &["list"]);
-    assert!(told.starts_with("config\t1 reader: nobody (revoked)\t"), "{told}");
+    assert!(
+        told.starts_with("config\t1 reader: nobody (revoked)\t"),
+        "{told}"
+    );
 }

@@ -10,9 +10,20 @@ fn assert_serves_in_order(quickstart: &mut Command) {
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{text}");
 
-    let holders = text.lines().filter_map(|line| Some(line.split_once(" has the lock")?.0));
-    assert_eq!(Vec::from_iter(holders), ["Ann", "Ben", "Dan", "Eve"], "{text}");
-    for line in ["Ann is done", "Cleo hangs up", "Dan has failed", "Eve is done"] {
+    let holders = text
+        .lines()
+        .filter_map(|line| Some(line.split_once(" has the lock")?.0));
+    assert_eq!(
+        Vec::from_iter(holders),
+        ["Ann", "Ben", "Dan", "Eve"],
+        "{text}"
+    );
+    for line in [
+        "Ann is done",
+        "Cleo hangs up",
+        "Dan has failed",
+        "Eve is done",
+    ] {
         assert!(text.contains(line), "{text}");
     }
 }

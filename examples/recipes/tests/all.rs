@@ -12,6 +12,9 @@ fn in_memory() {
 fn on_three_servers() {
     let servers = servers(3);
     let nodes = urls(&servers).join(",");
-    let status = example("recipes").arg("all").env("LOCK_NODES", nodes).status();
+    let status = example("recipes")
+        .arg("all")
+        .env("LOCK_NODES", nodes)
+        .status();
     assert!(status.unwrap().success());
 }

@@ -25,8 +25,10 @@ const TICK_HOLD: Duration = Duration::from_secs(120);
 pub async fn lead(app: App) {
     while !app.stopping.is_cancelled() {
         // `redlock-fifo show leader` displays the label.
-        let election =
-            app.redlock.lock("leader", app.settings.lock_ttl).label(&app.settings.listen);
+        let election = app
+            .redlock
+            .lock("leader", app.settings.lock_ttl)
+            .label(&app.settings.listen);
 
         // `lead` itself waits out outages and lost leases. It gives up if Redis refuses the
         // password, but that may be mended later, and the service needs a leader again then.
@@ -75,7 +77,9 @@ pub async fn report_at_each_tick(app: App) {
 
 async fn report(app: &App, tick: u64) -> anyhow::Result<()> {
     // Each tick has a lock of its own, so its hold cannot block the next tick.
-    let request = app.redlock.lock(format!("report:{tick}"), app.settings.lock_ttl);
+    let request = app
+        .redlock
+        .lock(format!("report:{tick}"), app.settings.lock_ttl);
     let request = request.min_hold(TICK_HOLD).wait_for_servers(SERVER_WAIT);
     let Some(guard) = request.try_acquire().await? else {
         // Another replica has this tick.

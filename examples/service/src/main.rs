@@ -75,7 +75,9 @@ async fn main() -> anyhow::Result<()> {
 
     // Then wait for all work under a lock, including the jobs, and say goodbye to Redis. A failover
     // would otherwise wait half a minute for this process.
-    app.redlock.shutdown(limit.saturating_sub(began.elapsed())).await?;
+    app.redlock
+        .shutdown(limit.saturating_sub(began.elapsed()))
+        .await?;
     info!("stopped");
     Ok(())
 }

@@ -30,7 +30,9 @@ async fn top_up(
     State(app): State<App>,
     Path((account, cents)): Path<(u32, u32)>,
 ) -> Result<String, Failure> {
-    let request = app.redlock.lock(format!("account:{account}"), app.settings.lock_ttl);
+    let request = app
+        .redlock
+        .lock(format!("account:{account}"), app.settings.lock_ttl);
 
     // Dropping the request gives up its place in the queue. That also happens if the caller hangs
     // up, because axum then drops this whole future.
@@ -72,7 +74,10 @@ async fn pay(store: Store, lease: Lease, account: u32, cents: u32) -> Result<i64
     charge_card(cents).await?;
 
     let balance = balance + i64::from(cents);
-    store.set_balance(account, balance, token).await.map_err(unfinished)?;
+    store
+        .set_balance(account, balance, token)
+        .await
+        .map_err(unfinished)?;
     Ok(balance)
 }
 
@@ -101,9 +106,15 @@ fn unfinished(error: impl std::fmt::Display) -> Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let response = match self {
-            Self::NotStarted => (StatusCode::SERVICE_UNAVAILABLE, "nothing was done; try again\n"),
+            Self::NotStarted => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "nothing was done; try again\n",
+            ),
             Self::Declined => (StatusCode::PAYMENT_REQUIRED, "the card was declined\n"),
-            Self::Unfinished => (StatusCode::INTERNAL_SERVER_ERROR, "the outcome is unknown\n"),
+            Self::Unfinished => (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the outcome is unknown\n",
+            ),
         };
         response.into_response()
     }
@@ -114,6 +125,10 @@ impl IntoResponse for Failure {
 /// Never use this as a liveness probe: a restart of the service does not bring Redis back.
 async fn healthz(State(app): State<App>) -> (StatusCode, String) {
     let health = app.redlock.health();
-    let status = if health.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status = if health.is_ready() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     (status, format!("{health}\n"))
 }

@@ -44,7 +44,9 @@ impl Settings {
 pub fn lock_builder() -> anyhow::Result<Builder> {
     // `Config` refuses unknown keys, so that a typo does not go unnoticed.
     let is_for_library = |name: &str| name.starts_with("LOCK_") && name != LOCK_TTL;
-    let variables: Vec<_> = env::vars().filter(|(name, _)| is_for_library(name)).collect();
+    let variables: Vec<_> = env::vars()
+        .filter(|(name, _)| is_for_library(name))
+        .collect();
 
     // Delete this in a real service: a missing URL must be an error there.
     if variables.is_empty() {
@@ -53,7 +55,9 @@ pub fn lock_builder() -> anyhow::Result<Builder> {
     }
 
     let config = envy::prefixed("LOCK_").from_iter::<_, Config>(variables);
-    Ok(config.context("a LOCK_… variable is missing or wrong")?.into())
+    Ok(config
+        .context("a LOCK_… variable is missing or wrong")?
+        .into())
 }
 
 fn text(name: &str, default: &str) -> String {
@@ -64,6 +68,9 @@ fn duration(name: &str, default: &str) -> anyhow::Result<Duration> {
     let parsed = humantime::parse_duration(&text(name, default));
     let duration =
         parsed.with_context(|| format!("{name} must be a duration, such as {default}"))?;
-    ensure!(duration >= Duration::from_millis(100), "{name} must be at least 100ms");
+    ensure!(
+        duration >= Duration::from_millis(100),
+        "{name} must be at least 100ms"
+    );
     Ok(duration)
 }

@@ -38,7 +38,9 @@ impl Store {
                    ON CONFLICT (id) DO UPDATE SET token = ?2 WHERE accounts.token <= ?2
                    RETURNING balance";
         let balance = self.run(move |database| {
-            database.query_row(sql, (account, token), |row| row.get(0)).optional()
+            database
+                .query_row(sql, (account, token), |row| row.get(0))
+                .optional()
         });
         balance.await?.context(FENCED_OFF)
     }
@@ -54,7 +56,8 @@ impl Store {
     /// Records the total of all balances.
     pub async fn add_report(&self, tick: u64) -> anyhow::Result<()> {
         let sql = "INSERT INTO reports SELECT ?1, COALESCE(SUM(balance), 0) FROM accounts";
-        self.run(move |database| database.execute(sql, [tick])).await?;
+        self.run(move |database| database.execute(sql, [tick]))
+            .await?;
         Ok(())
     }
 

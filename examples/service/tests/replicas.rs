@@ -32,32 +32,55 @@ struct Replica {
 impl Replica {
     async fn start(variables: &[(&str, &str)]) -> Self {
         let mut command = Command::from(example("service"));
-        command.env("LISTEN", "127.0.0.1:0").env("SHUTDOWN_TIMEOUT", "60s");
-        command.envs(variables.iter().copied()).stdout(Stdio::piped()).kill_on_drop(true);
+        command
+            .env("LISTEN", "127.0.0.1:0")
+            .env("SHUTDOWN_TIMEOUT", "60s");
+        command
+            .envs(variables.iter().copied())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true);
         let mut process = command.spawn().unwrap();
 
         let mut output = BufReader::new(process.stdout.take().unwrap());
         let mut line = String::new();
         output.read_line(&mut line).await.unwrap();
-        let (address, _) = line.strip_prefix("Listening on ").unwrap().split_once(". ").unwrap();
-        Self { process, address: address.to_owned(), _output: output }
+        let (address, _) = line
+            .strip_prefix("Listening on ")
+            .unwrap()
+            .split_once(". ")
+            .unwrap();
+        Self {
+            process,
+            address: address.to_owned(),
+            _output: output,
+        }
     }
 
     fn signal(&self, name: &str) {
         let id = self.process.id().unwrap().to_string();
-        let kill = std::process::Command::new("kill").args(["-s", name, &id]).status();
+        let kill = std::process::Command::new("kill")
+            .args(["-s", name, &id])
+            .status();
         assert!(kill.unwrap().success());
     }
 
     async fn exits_cleanly(&mut self) {
-        assert!(soon("an exit", self.process.wait()).await.unwrap().success());
+        assert!(
+            soon("an exit", self.process.wait())
+                .await
+                .unwrap()
+                .success()
+        );
     }
 }
 
 /// Sends a request such as `GET /`, and returns the status; `None` if the replica did not take it.
 async fn call(address: &str, request: &str) -> Option<u16> {
     let mut stream = TcpStream::connect(address).await.ok()?;
-    stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
+    stream
+        .write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes())
+        .await
+        .ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await.ok()?;
     response.split(' ').nth(1)?.parse().ok()
@@ -74,7 +97,11 @@ fn database(name: &str) -> PathBuf {
 fn numbers(database: &Path, query: &str) -> Vec<i64> {
     let connection = Connection::open(database).unwrap();
     let mut statement = connection.prepare(query).unwrap();
-    statement.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+    statement
+        .query_map([], |row| row.get(0))
+        .unwrap()
+        .map(Result::unwrap)
+        .collect()
 }
 
 async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: usize) {
@@ -82,7 +109,11 @@ async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: usize) {
         let seen = redlock.admin().inspect(name).await;
         seen.is_ok_and(|lock| !lock.holders().is_empty() && lock.waiters().len() == waiters)
     };
-    eventually(&format!("`{name}` has a holder and {waiters} waiters"), has_them).await;
+    eventually(
+        &format!("`{name}` has a holder and {waiters} waiters"),
+        has_them,
+    )
+    .await;
 }
 
 /// Callers that pay all the time, and what they were told.
@@ -126,8 +157,14 @@ async fn three_replicas_get_through_a_failover_and_a_rolling_restart() {
         replicas.push(Replica::start(&variables).await);
     }
 
-    let addresses = replicas.iter().map(|replica| replica.address.clone()).collect();
-    let callers = Arc::new(Mutex::new(Callers { addresses, ..Callers::default() }));
+    let addresses = replicas
+        .iter()
+        .map(|replica| replica.address.clone())
+        .collect();
+    let callers = Arc::new(Mutex::new(Callers {
+        addresses,
+        ..Callers::default()
+    }));
     let mut tasks = JoinSet::new();
     for replica in 0..3 {
         tasks.spawn(keep_paying(callers.clone(), replica, ACCEPTED));
@@ -137,7 +174,10 @@ async fn three_replicas_get_through_a_failover_and_a_rolling_restart() {
     let work_goes_on = async || {
         let paid = callers.lock().unwrap().paid;
         let last_tick = ticks().into_iter().max();
-        until("more payments", || callers.lock().unwrap().paid >= paid + 20).await;
+        until("more payments", || {
+            callers.lock().unwrap().paid >= paid + 20
+        })
+        .await;
         until("a later report", || ticks().into_iter().max() > last_tick).await;
     };
 
@@ -157,12 +197,24 @@ async fn three_replicas_get_through_a_failover_and_a_rolling_restart() {
 
     callers.lock().unwrap().is_stopping = true;
     tasks.join_all().await;
-    let Callers { paid, unknown, declined, .. } = *callers.lock().unwrap();
+    let Callers {
+        paid,
+        unknown,
+        declined,
+        ..
+    } = *callers.lock().unwrap();
     let balance = numbers(&database, "SELECT balance FROM accounts")[0];
-    assert!((paid..=paid + unknown).contains(&balance), "{balance} after {paid} payments");
+    assert!(
+        (paid..=paid + unknown).contains(&balance),
+        "{balance} after {paid} payments"
+    );
     assert!(declined > 0);
     let ticks = ticks();
-    assert_eq!(BTreeSet::from_iter(&ticks).len(), ticks.len(), "a tick was repeated: {ticks:?}");
+    assert_eq!(
+        BTreeSet::from_iter(&ticks).len(),
+        ticks.len(),
+        "a tick was repeated: {ticks:?}"
+    );
 }
 
 #[tokio::test]
@@ -184,20 +236,33 @@ async fn a_stopping_replica_serves_its_waiting_requests_and_resigns() {
     let mut replica = Replica::start(&[("LOCK_NODES", &server.url())]).await;
     let address = replica.address.clone();
     until_waiting(&redlock, "leader", 0).await;
-    let account = redlock.lock("account:1", Duration::from_secs(10)).await.unwrap();
+    let account = redlock
+        .lock("account:1", Duration::from_secs(10))
+        .await
+        .unwrap();
 
     let stop_meanwhile = async {
         until_waiting(&redlock, "account:1", 1).await;
         replica.signal("TERM");
-        eventually("it stops listening", async || TcpStream::connect(&address).await.is_err())
-            .await;
+        eventually("it stops listening", async || {
+            TcpStream::connect(&address).await.is_err()
+        })
+        .await;
         account.release().await.unwrap();
     };
     let (status, ()) = tokio::join!(call(&address, ACCEPTED), stop_meanwhile);
 
     assert_eq!(status, Some(200));
     replica.exits_cleanly().await;
-    assert!(redlock.admin().inspect("leader").await.unwrap().holders().is_empty());
+    assert!(
+        redlock
+            .admin()
+            .inspect("leader")
+            .await
+            .unwrap()
+            .holders()
+            .is_empty()
+    );
 }
 
 #[tokio::test]

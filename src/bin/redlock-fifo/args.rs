@@ -70,7 +70,13 @@ pub(crate) struct NodeArgs {
     )]
     pub(crate) key_prefix: String,
     /// The `partitions` setting of the lock's clients, which spreads the locks over a cluster
-    #[arg(long, value_name = "N", env = "LOCK_PARTITIONS", global = true, default_value = "1")]
+    #[arg(
+        long,
+        value_name = "N",
+        env = "LOCK_PARTITIONS",
+        global = true,
+        default_value = "1"
+    )]
     partitions: usize,
     /// The `restart_grace` that the lock's clients use
     #[arg(long, value_name = "DURATION", env = "LOCK_RESTART_GRACE", global = true, value_parser = duration, default_value = "30s")]
@@ -300,7 +306,12 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10s")]
     pub(crate) ttl: Duration,
     /// Run this text with $SHELL -c instead of COMMAND
-    #[arg(long = "command", short = 'c', value_name = "TEXT", conflicts_with = "words")]
+    #[arg(
+        long = "command",
+        short = 'c',
+        value_name = "TEXT",
+        conflicts_with = "words"
+    )]
     script: Option<OsString>,
     /// The command and its arguments
     #[arg(last = true, value_name = "COMMAND")]
@@ -319,8 +330,13 @@ impl RunArgs {
         if self.permits.is_some() && self.names.len() > 1 {
             return Err(Failure::usage("--permits needs exactly one name"));
         }
-        if self.max_hold.is_some_and(|most| most.is_zero() || most < self.min_hold) {
-            return Err(Failure::usage("--max-hold must be above zero, and at least --min-hold"));
+        if self
+            .max_hold
+            .is_some_and(|most| most.is_zero() || most < self.min_hold)
+        {
+            return Err(Failure::usage(
+                "--max-hold must be above zero, and at least --min-hold",
+            ));
         }
         if !self.min_hold.is_zero() && self.server_timeout() >= self.min_hold {
             return Err(Failure::usage(
@@ -332,15 +348,26 @@ impl RunArgs {
 
     /// The default leaves a quarter of `min_hold` for the difference between the hosts' clocks.
     pub(crate) fn server_timeout(&self) -> Duration {
-        let most = if self.min_hold.is_zero() { Duration::MAX } else { self.min_hold / 4 * 3 };
-        self.server_timeout.unwrap_or(Duration::from_secs(60).min(most))
+        let most = if self.min_hold.is_zero() {
+            Duration::MAX
+        } else {
+            self.min_hold / 4 * 3
+        };
+        self.server_timeout
+            .unwrap_or(Duration::from_secs(60).min(most))
     }
 
     /// The program and its arguments; never empty.
     pub(crate) fn words(&self) -> Vec<OsString> {
-        let Some(script) = &self.script else { return self.words.clone() };
+        let Some(script) = &self.script else {
+            return self.words.clone();
+        };
         let shell = env::var_os("SHELL").filter(|shell| !shell.is_empty());
-        vec![shell.unwrap_or("/bin/sh".into()), "-c".into(), script.clone()]
+        vec![
+            shell.unwrap_or("/bin/sh".into()),
+            "-c".into(),
+            script.clone(),
+        ]
     }
 }
 
@@ -355,7 +382,11 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
 
 impl NodeArgs {
     pub(crate) fn builder(&self) -> Result<Builder, Failure> {
-        let nodes = self.nodes.clone().or(env::var("REDIS_URLS").ok()).unwrap_or_default();
+        let nodes = self
+            .nodes
+            .clone()
+            .or(env::var("REDIS_URLS").ok())
+            .unwrap_or_default();
         let urls = nodes.trim_matches(|it: char| it == ',' || it.is_whitespace());
         if urls.is_empty() {
             let missing = "no nodes: set LOCK_NODES or REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
@@ -392,10 +423,13 @@ impl NodeArgs {
         }
         // As in the service, LOCK_PASSWORD replaces the URLs' passwords. As in redis-cli,
         // REDISCLI_AUTH does not.
-        let fallback =
-            env::var("REDISCLI_AUTH").ok().filter(|_| !urls.split("://").any(has_password));
-        if let Some(password) =
-            env::var("LOCK_PASSWORD").ok().or(fallback).filter(|it| !it.is_empty())
+        let fallback = env::var("REDISCLI_AUTH")
+            .ok()
+            .filter(|_| !urls.split("://").any(has_password));
+        if let Some(password) = env::var("LOCK_PASSWORD")
+            .ok()
+            .or(fallback)
+            .filter(|it| !it.is_empty())
         {
             let login = match self.user.as_str() {
                 "" => Credentials::from_password(password),

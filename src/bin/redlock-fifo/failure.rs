@@ -20,11 +20,17 @@ pub(crate) struct Failure {
 
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, message: Some(message.into()) }
+        Self {
+            code,
+            message: Some(message.into()),
+        }
     }
 
     pub(crate) fn silent(code: u8) -> Self {
-        Self { code, message: None }
+        Self {
+            code,
+            message: None,
+        }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
@@ -37,9 +43,13 @@ impl From<BuildError> for Failure {
         match &error {
             // The library's message ends with advice for programmers.
             BuildError::Unreachable { failures, .. } => {
-                let causes =
-                    failures.iter().map(|failure| format!("; {}: {failure}", failure.node()));
-                Self::new(UNAVAILABLE, format!("cannot reach Redis{}", String::from_iter(causes)))
+                let causes = failures
+                    .iter()
+                    .map(|failure| format!("; {}: {failure}", failure.node()));
+                Self::new(
+                    UNAVAILABLE,
+                    format!("cannot reach Redis{}", String::from_iter(causes)),
+                )
             }
             BuildError::WrongServer(_) => Self::new(UNAVAILABLE, error.to_string()),
             _ => Self::usage(error.to_string()),
@@ -49,8 +59,11 @@ impl From<BuildError> for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let code =
-            if matches!(error.kind(), ErrorKind::InvalidArgument(_)) { USAGE } else { UNAVAILABLE };
+        let code = if matches!(error.kind(), ErrorKind::InvalidArgument(_)) {
+            USAGE
+        } else {
+            UNAVAILABLE
+        };
         Self::new(code, error.to_string())
     }
 }

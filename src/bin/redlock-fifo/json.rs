@@ -60,7 +60,11 @@ pub(crate) struct Revoked<'a> {
 
 impl LockJson {
     pub(crate) fn new(name: &str, seen: &Inspection) -> Self {
-        Self { name: name.into(), holders: requests(seen.holders()), waiting: seen.queue_length() }
+        Self {
+            name: name.into(),
+            holders: requests(seen.holders()),
+            waiting: seen.queue_length(),
+        }
     }
 }
 

@@ -20,8 +20,10 @@ const AT_ONCE: usize = 32;
 pub(crate) async fn list(admin: &Admin, json: bool) -> Result<u8, Failure> {
     let locks = all(admin).await?;
     if json {
-        let locks: Vec<LockJson> =
-            locks.iter().map(|(name, seen)| LockJson::new(name, seen)).collect();
+        let locks: Vec<LockJson> = locks
+            .iter()
+            .map(|(name, seen)| LockJson::new(name, seen))
+            .collect();
         print(&json::text(&locks))?;
     } else {
         print(&table(&locks, stdout().is_terminal()))?;
@@ -35,7 +37,11 @@ pub(crate) async fn all(admin: &Admin) -> Result<Vec<(String, Inspection)>, Erro
     let looks = names.iter().map(|name| admin.inspect(name));
     let seen: Vec<Inspection> = stream::iter(looks).buffered(AT_ONCE).try_collect().await?;
     // Some locks may have been released since the scan.
-    Ok(names.into_iter().zip(seen).filter(|(_, seen)| is_used(seen)).collect())
+    Ok(names
+        .into_iter()
+        .zip(seen)
+        .filter(|(_, seen)| is_used(seen))
+        .collect())
 }
 
 /// Formats the locks as aligned columns with a heading for people, or as tab-separated lines for
@@ -44,7 +50,12 @@ fn table(locks: &[(String, Inspection)], aligned: bool) -> String {
     let row = |(name, seen): &(String, Inspection)| {
         let left = seen.holders().iter().map(RequestInfo::remaining).max();
         let left = left.map_or("-".into(), |left| format!("{left:.1?}"));
-        [plain(name), who(seen.holders()), left, seen.queue_length().to_string()]
+        [
+            plain(name),
+            who(seen.holders()),
+            left,
+            seen.queue_length().to_string(),
+        ]
     };
     let mut rows: Vec<[String; 4]> = locks.iter().map(row).collect();
     if !aligned || rows.is_empty() {
@@ -54,7 +65,10 @@ fn table(locks: &[(String, Inspection)], aligned: bool) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let [name, holder, left] = [0, 1, 2].map(|column| width(column).unwrap_or(0));
     let line = |row: &[String; 4]| {
-        format!("{:name$}  {:holder$}  {:left$}  {}\n", row[0], row[1], row[2], row[3])
+        format!(
+            "{:name$}  {:holder$}  {:left$}  {}\n",
+            row[0], row[1], row[2], row[3]
+        )
     };
     rows.iter().map(line).collect()
 }

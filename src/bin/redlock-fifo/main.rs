@@ -1,7 +1,10 @@
 //! The operator tool. It runs commands under a lock, shows holders and waiters, revokes leases, and
 //! checks deployments.
 
-#![allow(clippy::disallowed_methods, reason = "only the library takes the time from one place")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "only the library takes the time from one place"
+)]
 
 mod args;
 mod doctor;

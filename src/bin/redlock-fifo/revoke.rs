@@ -14,8 +14,11 @@ const NOW: &str = "The first waiter gets the lock at its next poll. If the old h
 
 pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Failure> {
     let (name, seen) = (&args.name, admin.inspect(&args.name).await?);
-    let (handoff, then) =
-        if args.now { (Handoff::Now, NOW) } else { (Handoff::AfterTtl, AFTER_TTL) };
+    let (handoff, then) = if args.now {
+        (Handoff::Now, NOW)
+    } else {
+        (Handoff::AfterTtl, AFTER_TTL)
+    };
     let target = target(&args, seen.holders());
     let is_kept = |it: &&RequestInfo| target == Ok(it.id()) && !it.min_hold().is_zero();
     let then = match seen.holders().iter().find(is_kept).filter(|_| !args.now) {
@@ -30,19 +33,30 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
         Err(_) => false,
     };
     if args.json {
-        print(&json::text(&Revoked { name, holder_id: target.as_deref().ok(), revoked }))?;
+        print(&json::text(&Revoked {
+            name,
+            holder_id: target.as_deref().ok(),
+            revoked,
+        }))?;
     }
     let why = match target {
         Ok(_) if revoked && args.json => return Ok(0),
         Ok(id) if revoked => {
-            print(&format!("{}: revoked the lease of {}\n{then}\n", plain(name), plain(id)))?;
+            print(&format!(
+                "{}: revoked the lease of {}\n{then}\n",
+                plain(name),
+                plain(id)
+            ))?;
             return Ok(0);
         }
         Ok(id) => format!("{} does not hold the lock", plain(id)),
         Err(why) => why,
     };
     let state = describe(name, &admin.inspect(name).await?, true);
-    Err(Failure::new(NOTHING, format!("{}: {why}\n{}", plain(name), state.trim_end())))
+    Err(Failure::new(
+        NOTHING,
+        format!("{}: {why}\n{}", plain(name), state.trim_end()),
+    ))
 }
 
 /// The id to revoke, or why there is none.
@@ -66,7 +80,9 @@ fn target<'a>(args: &'a args::Revoke, holders: &'a [RequestInfo]) -> Result<&'a 
         ref several => return Err(ambiguous(several)),
     };
     if holder.is_revoked() && !args.now {
-        return Err("already revoked; use --now to free the lock before its ttl expires".to_owned());
+        return Err(
+            "already revoked; use --now to free the lock before its ttl expires".to_owned(),
+        );
     }
     Ok(holder.id())
 }

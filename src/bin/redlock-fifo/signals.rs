@@ -12,7 +12,10 @@ pub(crate) fn catch(signals: impl IntoIterator<Item = Signal>) -> io::Result<Sig
     let mut caught = signal_hook::iterator::Signals::new(signals.into_iter().map(Signal::as_raw))?;
     let (sender, receiver) = mpsc::unbounded_channel();
     let pass_on = move || {
-        caught.forever().filter_map(Signal::from_named_raw).try_for_each(|it| sender.send(it))
+        caught
+            .forever()
+            .filter_map(Signal::from_named_raw)
+            .try_for_each(|it| sender.send(it))
     };
     thread::Builder::new().spawn(pass_on)?;
     Ok(receiver)

@@ -59,7 +59,11 @@ fn kinds(holders: &[RequestInfo]) -> String {
     }
     let readers = (readers > 0).then(|| counted(readers, "reader"));
     let permits = (used > 0).then(|| format!("{used} of {}", counted(limit.into(), "permit")));
-    readers.into_iter().chain(permits).collect::<Vec<_>>().join(" and ")
+    readers
+        .into_iter()
+        .chain(permits)
+        .collect::<Vec<_>>()
+        .join(" and ")
 }
 
 /// The number with its noun, as in "1 reader" and "2 readers".
@@ -72,8 +76,13 @@ fn named(request: &RequestInfo) -> String {
     if request.is_revoked() {
         return "nobody (revoked)".into();
     }
-    let label = request.label().map_or_else(String::new, |label| format!(" [{label}]"));
-    plain(&format!("{}{label}", request.client_name().unwrap_or(request.id())))
+    let label = request
+        .label()
+        .map_or_else(String::new, |label| format!(" [{label}]"));
+    plain(&format!(
+        "{}{label}",
+        request.client_name().unwrap_or(request.id())
+    ))
 }
 
 /// Describes a request by its name, mode and age.
@@ -84,8 +93,12 @@ pub(crate) fn detailed(request: &RequestInfo) -> String {
         _ => String::new(),
     };
     // The time is the client's. Other Redlock clients record none.
-    let age = request.requested_at().map(|since| since.elapsed().unwrap_or_default());
-    let age = age.map_or_else(String::new, |age| format!(", asked {} s ago", age.as_secs()));
+    let age = request
+        .requested_at()
+        .map(|since| since.elapsed().unwrap_or_default());
+    let age = age.map_or_else(String::new, |age| {
+        format!(", asked {} s ago", age.as_secs())
+    });
     format!("{}{mode}{age}", named(request))
 }
 
@@ -108,7 +121,11 @@ pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
         lines.push(format!("  held by {kinds}"));
     }
     for holder in seen.holders() {
-        lines.push(format!("  {before} {}, ttl {:.1?}", detailed(holder), holder.remaining()));
+        lines.push(format!(
+            "  {before} {}, ttl {:.1?}",
+            detailed(holder),
+            holder.remaining()
+        ));
         if !holder.min_hold().is_zero() {
             let hold = humantime::format_duration(holder.min_hold());
             lines.push(format!(

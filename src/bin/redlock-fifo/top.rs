@@ -42,7 +42,11 @@ pub(crate) async fn top(admin: &Admin, names: Vec<String>, once: bool) -> Result
                 true => format!("{line}\n"),
                 false => format!("{BOLD}{line}{PLAIN}\n"),
             };
-            let lines: String = text.lines().take(rows().saturating_sub(2)).map(bold).collect();
+            let lines: String = text
+                .lines()
+                .take(rows().saturating_sub(2))
+                .map(bold)
+                .collect();
             // A shell resets the terminal when it stops or continues a job.
             terminal.read_keys();
             print(&format!("{CLEAR}{lines}(q quits)\n"))?;
@@ -60,15 +64,21 @@ pub(crate) async fn top(admin: &Admin, names: Vec<String>, once: bool) -> Result
 async fn quit() -> Result<u8, Failure> {
     let (press, pressed) = oneshot::channel();
     thread::Builder::new().spawn(move || {
-        if stdin().lock().bytes().map_while(Result::ok).any(|key| key.eq_ignore_ascii_case(&b'q')) {
+        if stdin()
+            .lock()
+            .bytes()
+            .map_while(Result::ok)
+            .any(|key| key.eq_ignore_ascii_case(&b'q'))
+        {
             let _ = press.send(());
         }
     })?;
     // Dying of a signal would leave the terminal without its echo.
     let signal = async {
         #[cfg(unix)]
-        if let Some(signal) =
-            signals::catch([Signal::INT, Signal::QUIT, Signal::TERM])?.recv().await
+        if let Some(signal) = signals::catch([Signal::INT, Signal::QUIT, Signal::TERM])?
+            .recv()
+            .await
         {
             return Ok(signals::exit_code(signal.as_raw()));
         }

@@ -46,7 +46,13 @@ impl Kind {
         settings: &Settings,
         now: Time,
     ) -> Result<Self, Cause> {
-        let Evidence { is_supplied, is_in_group, replication, has_record, incarnation } = evidence;
+        let Evidence {
+            is_supplied,
+            is_in_group,
+            replication,
+            has_record,
+            incarnation,
+        } = evidence;
         // A replica leaves a backlog, and a term record outlasts a restart. But a backup leaves
         // both as well, so they are no reason to refuse a supplied connection.
         let has_terms =
@@ -99,10 +105,20 @@ mod tests {
     #[test]
     fn s9_any_sign_of_a_group_gives_a_server_terms_and_a_young_one_needs_look_ups() {
         let (now, alone) = (Time::ORIGIN.plus(2 * YOUNG), Replication::default());
-        let promoted = Replication { former_id: Some("a".to_owned()), ..alone.clone() };
-        let backed_up = Replication { has_backlog: true, ..alone.clone() };
-        let started =
-            |at| Incarnation { id: 1, earliest_start: at, latest_start: at, has_uptime: true };
+        let promoted = Replication {
+            former_id: Some("a".to_owned()),
+            ..alone.clone()
+        };
+        let backed_up = Replication {
+            has_backlog: true,
+            ..alone.clone()
+        };
+        let started = |at| Incarnation {
+            id: 1,
+            earliest_start: at,
+            latest_start: at,
+            has_uptime: true,
+        };
         let old = Evidence {
             is_supplied: false,
             is_in_group: false,
@@ -110,46 +126,126 @@ mod tests {
             has_record: false,
             incarnation: started(Time::ORIGIN),
         };
-        let young = Evidence { incarnation: started(now), ..old };
-        let ageless =
-            Evidence { incarnation: Incarnation { has_uptime: false, ..started(now) }, ..old };
-        let watched = Some(Kind::Young { until: now.plus(YOUNG) });
+        let young = Evidence {
+            incarnation: started(now),
+            ..old
+        };
+        let ageless = Evidence {
+            incarnation: Incarnation {
+                has_uptime: false,
+                ..started(now)
+            },
+            ..old
+        };
+        let watched = Some(Kind::Young {
+            until: now.plus(YOUNG),
+        });
 
         type Set = fn(&mut Settings);
         let usual: Set = |_| {};
         let cases: [(Evidence<'_>, Set, Option<Kind>); 15] = [
             (old, usual, Some(Kind::Lone)),
             (young, usual, watched),
-            (young, |it| it.timing.wait_after_cold_start = Some(false), Some(Kind::Lone)),
-            (young, |it| it.timing.restart_grace = Duration::ZERO, Some(Kind::Lone)),
-            (ageless, usual, Some(Kind::Lone)),
-            (ageless, |it| it.timing.wait_after_cold_start = Some(true), watched),
-            (Evidence { replication: Some(&promoted), ..old }, usual, Some(Kind::Member)),
-            (Evidence { replication: Some(&backed_up), ..old }, usual, Some(Kind::Member)),
-            (Evidence { is_in_group: true, ..old }, usual, Some(Kind::Member)),
             (
-                Evidence { has_record: true, ..young },
+                young,
+                |it| it.timing.wait_after_cold_start = Some(false),
+                Some(Kind::Lone),
+            ),
+            (
+                young,
+                |it| it.timing.restart_grace = Duration::ZERO,
+                Some(Kind::Lone),
+            ),
+            (ageless, usual, Some(Kind::Lone)),
+            (
+                ageless,
+                |it| it.timing.wait_after_cold_start = Some(true),
+                watched,
+            ),
+            (
+                Evidence {
+                    replication: Some(&promoted),
+                    ..old
+                },
+                usual,
+                Some(Kind::Member),
+            ),
+            (
+                Evidence {
+                    replication: Some(&backed_up),
+                    ..old
+                },
+                usual,
+                Some(Kind::Member),
+            ),
+            (
+                Evidence {
+                    is_in_group: true,
+                    ..old
+                },
+                usual,
+                Some(Kind::Member),
+            ),
+            (
+                Evidence {
+                    has_record: true,
+                    ..young
+                },
                 |it| it.timing.wait_after_cold_start = Some(false),
                 Some(Kind::Member),
             ),
             (
-                Evidence { has_record: true, ..old },
+                Evidence {
+                    has_record: true,
+                    ..old
+                },
                 |it| it.is_observer = true,
                 Some(Kind::Observer),
             ),
-            (Evidence { is_in_group: true, replication: None, ..old }, usual, Some(Kind::Lone)),
-            (Evidence { is_supplied: true, ..young }, usual, Some(Kind::Supplied)),
             (
-                Evidence { is_supplied: true, replication: Some(&backed_up), ..old },
+                Evidence {
+                    is_in_group: true,
+                    replication: None,
+                    ..old
+                },
+                usual,
+                Some(Kind::Lone),
+            ),
+            (
+                Evidence {
+                    is_supplied: true,
+                    ..young
+                },
                 usual,
                 Some(Kind::Supplied),
             ),
-            (Evidence { is_supplied: true, replication: Some(&promoted), ..old }, usual, None),
+            (
+                Evidence {
+                    is_supplied: true,
+                    replication: Some(&backed_up),
+                    ..old
+                },
+                usual,
+                Some(Kind::Supplied),
+            ),
+            (
+                Evidence {
+                    is_supplied: true,
+                    replication: Some(&promoted),
+                    ..old
+                },
+                usual,
+                None,
+            ),
         ];
         for (evidence, set, expected) in cases {
             let mut settings = Settings::default();
             set(&mut settings);
-            assert_eq!(Kind::of(evidence, &settings, now).ok(), expected, "{evidence:?}");
+            assert_eq!(
+                Kind::of(evidence, &settings, now).ok(),
+                expected,
+                "{evidence:?}"
+            );
         }
     }
 }

@@ -81,7 +81,10 @@ pub(super) struct PrimaryLease {
 impl PrimaryLease {
     /// A primary lease that covers nothing yet.
     pub(super) fn new(clock: Clock) -> Self {
-        Self { clock, state: watch::Sender::default() }
+        Self {
+            clock,
+            state: watch::Sender::default(),
+        }
     }
 
     /// Starts the primary lease of a server that a look-up begun at `asked` has found.
@@ -165,7 +168,9 @@ impl PrimaryLease {
 
     /// The error for a reply that no confirmation covers.
     pub(super) fn error(&self) -> Cause {
-        self.get().obstacle(self.clock.now()).unwrap_or(Down::SlowLookUps.into())
+        self.get()
+            .obstacle(self.clock.now())
+            .unwrap_or(Down::SlowLookUps.into())
     }
 }
 

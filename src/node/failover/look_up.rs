@@ -50,15 +50,18 @@ pub(super) async fn finds(
     let connection = endpoint.open(context).await?;
     let is_same = async {
         let found = handshake::run_id(&connection).await?;
-        let is_another =
-            found.zip(session.found.run_id.as_ref()).is_some_and(|(found, own)| found != *own);
+        let is_another = found
+            .zip(session.found.run_id.as_ref())
+            .is_some_and(|(found, own)| found != *own);
         // Only a server that can be a node takes the place of this one.
         if is_another {
             handshake::handshake(&connection, context, false).await?;
         }
         Ok(!is_another)
     };
-    timeout(limit, is_same).await.unwrap_or(Err(Cause::TimedOut))
+    timeout(limit, is_same)
+        .await
+        .unwrap_or(Err(Cause::TimedOut))
 }
 
 #[cfg(test)]

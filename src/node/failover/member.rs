@@ -141,7 +141,12 @@ pub(crate) fn takeover(
     joined: Time,
     server: &Server,
 ) -> Option<Takeover> {
-    let TermTiming { delay, grace, restart_grace, .. } = server.timing;
+    let TermTiming {
+        delay,
+        grace,
+        restart_grace,
+        ..
+    } = server.timing;
     // This client may have renewed its votes in another term until it joined. That term's primary
     // lease must be over before a renewal counts here.
     let renews_from = joined.plus(delay);
@@ -199,7 +204,9 @@ impl Member {
             settles: Time::ORIGIN,
             vouches: None,
             leaves: None,
-            check_in: previous.filter(|_| objection.is_none()).map(|previous| previous.id),
+            check_in: previous
+                .filter(|_| objection.is_none())
+                .map(|previous| previous.id),
             objection,
             takeover: reading.takeover(server),
             reading,
@@ -218,10 +225,20 @@ impl Member {
         sent: Time,
         max_counter: Option<u64>,
     ) -> Invocation {
-        let objection = |it| if it == Objection::LongOutage { "late" } else { "unknown" };
+        let objection = |it| {
+            if it == Objection::LongOutage {
+                "late"
+            } else {
+                "unknown"
+            }
+        };
         call.with("term", &self.reading.record.id)
             .with("member", &self.id)
-            .with("sent", self.prolongs(sent).then(|| as_millis(sent.since(Time::ORIGIN))))
+            .with(
+                "sent",
+                self.prolongs(sent)
+                    .then(|| as_millis(sent.since(Time::ORIGIN))),
+            )
             .with("register", (self.admission == Admission::New).then_some(1))
             .with("vouched", self.vouched)
             .with("objection", self.objection.map(objection))
@@ -239,7 +256,11 @@ impl Member {
         server: &Server,
     ) -> bool {
         self.read(reading, server);
-        let Reading { record, replication, heard } = &self.reading;
+        let Reading {
+            record,
+            replication,
+            heard,
+        } = &self.reading;
         if matches!(record.entry, MemberEntry::Unknown | MemberEntry::Missing) {
             return false;
         }
@@ -248,7 +269,9 @@ impl Member {
         }
         self.check_in.take_if(|_| has_checked_in);
         if self.admission == Admission::New {
-            self.admission = Admission::Registered { offset: replication.offset };
+            self.admission = Admission::Registered {
+                offset: replication.offset,
+            };
         }
         if record.entry == MemberEntry::Admitted || self.is_on_all_replicas(replication) {
             self.admission = Admission::Admitted;
@@ -272,14 +295,29 @@ impl Member {
     /// What the refresh sent at `sent` has found. The record also shows replicas that left before
     /// this client joined.
     pub(super) fn progress(&self, sent: Time, server: &Server) -> Progress {
-        let Reading { heard, record, replication } = &self.reading;
+        let Reading {
+            heard,
+            record,
+            replication,
+        } = &self.reading;
         let steady_for = Duration::from_millis(record.now.abs_diff(record.reattached));
-        let recorded = server.timing.unsettled.checked_sub(steady_for).map(|rest| heard.plus(rest));
-        let offsets = replication.replicas.iter().filter(|it| it.is_heard).map(|it| it.offset);
+        let recorded = server
+            .timing
+            .unsettled
+            .checked_sub(steady_for)
+            .map(|rest| heard.plus(rest));
+        let offsets = replication
+            .replicas
+            .iter()
+            .filter(|it| it.is_heard)
+            .map(|it| it.offset);
         // A replica may have fallen silent just before this client joined.
         let is_silent = replication.heard_replicas() < replication.replicas.len();
-        let noticed =
-            if is_silent { self.joined.plus(server.timing.unsettled) } else { Time::ORIGIN };
+        let noticed = if is_silent {
+            self.joined.plus(server.timing.unsettled)
+        } else {
+            Time::ORIGIN
+        };
         Progress {
             sent,
             offset: replication.offset,
@@ -324,7 +362,15 @@ impl Member {
         self.reading.replication = now;
     }
 
-    fn read(&mut self, Reading { heard, record, replication }: Reading, server: &Server) {
+    fn read(
+        &mut self,
+        Reading {
+            heard,
+            record,
+            replication,
+        }: Reading,
+        server: &Server,
+    ) {
         self.read_replicas(replication, heard, server);
         (self.reading.heard, self.reading.record) = (heard, record);
     }
@@ -334,7 +380,8 @@ impl Member {
     }
 
     fn prolongs(&self, sent: Time) -> bool {
-        self.prolonged.is_none_or(|last| sent.since(last) >= PROLONG)
+        self.prolonged
+            .is_none_or(|last| sent.since(last) >= PROLONG)
     }
 
     /// Whether every replica whose copy could open early has the member's entry. A replica that
@@ -347,11 +394,15 @@ impl Member {
     /// How long the client waits after the refresh sent at `sent`, which `vouched` for that serial.
     pub(super) fn interval(&self, sent: Time, vouched: u64, is_idle: bool) -> Duration {
         if !self.is_admitted() {
-            sent.since(self.joined).clamp(Duration::from_millis(1), LOOK_UP_GAP)
+            sent.since(self.joined)
+                .clamp(Duration::from_millis(1), LOOK_UP_GAP)
         } else if self.vouched > vouched {
             // The next refresh admits the newcomer.
             Duration::ZERO
-        } else if self.takeover.is_some_and(|it| sent < it.opens.min(it.renews_from)) {
+        } else if self
+            .takeover
+            .is_some_and(|it| sent < it.opens.min(it.renews_from))
+        {
             RECHECK
         } else if self.is_unsettled() {
             LOOK_UP_GAP
@@ -369,7 +420,11 @@ impl Reading {
         let takeover = takeover(self.record.cause, self.begins(server), self.heard, server)?;
         let is_open = self.record.recovery == Recovery::Early;
         Some(Takeover {
-            opens: if is_open { takeover.opens.min(self.heard) } else { takeover.opens },
+            opens: if is_open {
+                takeover.opens.min(self.heard)
+            } else {
+                takeover.opens
+            },
             ..takeover
         })
     }
@@ -419,7 +474,12 @@ mod tests {
             unsettled: delay,
             ..TermTiming::default()
         };
-        Server { timing, drift: 0.0, started: at(10), serves_since: at(10) }
+        Server {
+            timing,
+            drift: 0.0,
+            started: at(10),
+            serves_since: at(10),
+        }
     }
 
     /// A reading at 100 s of a term that a failover has just begun. Its replica has everything.
@@ -439,20 +499,33 @@ mod tests {
             reattached: 0,
             recovery: Recovery::Awaiting(Vec::new()),
         };
-        let replicas = vec![Replica { host: String::new(), port: 1, offset: 7, is_heard: true }];
+        let replicas = vec![Replica {
+            host: String::new(),
+            port: 1,
+            offset: 7,
+            is_heard: true,
+        }];
         let replication = Replication {
             offset: 7,
             replicas,
             attachments: Some("1/1/0".to_owned()),
             ..Replication::default()
         };
-        Reading { heard: at(100), record, replication }
+        Reading {
+            heard: at(100),
+            record,
+            replication,
+        }
     }
 
     fn join(previous: Option<Member>, term: &str) -> Member {
-        Member::join(previous, reading(term, MemberEntry::Unknown), &server(), 1, || {
-            format!("in {term}")
-        })
+        Member::join(
+            previous,
+            reading(term, MemberEntry::Unknown),
+            &server(),
+            1,
+            || format!("in {term}"),
+        )
     }
 
     #[test]
@@ -464,8 +537,12 @@ mod tests {
             (5, 11, 20, None),
             (5, 10, 20, Some(Objection::Restart)),
         ] {
-            let copy =
-                Inheritance { vouched, inherited: 5, refreshed: at(refreshed), begins: at(begins) };
+            let copy = Inheritance {
+                vouched,
+                inherited: 5,
+                refreshed: at(refreshed),
+                begins: at(begins),
+            };
             assert_eq!(Objection::of(copy, &server()), expected, "{copy:?}");
         }
     }
@@ -477,9 +554,16 @@ mod tests {
             (TermCause::Start, 18, 10, at(108), 48),
             (TermCause::Start, 18, 100, at(108), 138),
         ] {
-            let server = Server { serves_since: at(serves_since), ..server() };
+            let server = Server {
+                serves_since: at(serves_since),
+                ..server()
+            };
             let found = takeover(cause, at(begins), at(100), &server).expect("a grace");
-            assert_eq!((found.renews_from, found.opens), (renews_from, at(opens)), "{cause:?}");
+            assert_eq!(
+                (found.renews_from, found.opens),
+                (renews_from, at(opens)),
+                "{cause:?}"
+            );
         }
     }
 
@@ -488,14 +572,26 @@ mod tests {
         type Change = fn(&mut Reading);
         let cases: [(MemberEntry, Change, bool); 6] = [
             (MemberEntry::Registered, |_| {}, true),
-            (MemberEntry::Registered, |it| it.replication.replicas[0].offset = 6, false),
-            (MemberEntry::Registered, |it| it.record.steady_attachments.clear(), false),
+            (
+                MemberEntry::Registered,
+                |it| it.replication.replicas[0].offset = 6,
+                false,
+            ),
+            (
+                MemberEntry::Registered,
+                |it| it.record.steady_attachments.clear(),
+                false,
+            ),
             (
                 MemberEntry::Registered,
                 |it| it.replication.attachments = Some("1/2/0".to_owned()),
                 false,
             ),
-            (MemberEntry::Admitted, |it| it.replication.replicas[0].offset = 6, true),
+            (
+                MemberEntry::Admitted,
+                |it| it.replication.replicas[0].offset = 6,
+                true,
+            ),
             (MemberEntry::Unknown, |_| {}, false),
         ];
         for (entry, change, expected) in cases {
@@ -509,12 +605,22 @@ mod tests {
     #[test]
     fn a_member_vouches_and_leaves_only_when_no_failover_can_be_under_way_but_waits_only_once() {
         // The times at which the replica is gone, and from when the member acts.
-        for (gone, acts) in [(&[][..], 101), (&[101], 109), (&[101, 103, 105, 107, 109], 109)] {
+        for (gone, acts) in [
+            (&[][..], 101),
+            (&[101], 109),
+            (&[101, 103, 105, 107, 109], 109),
+        ] {
             let mut member = join(None, "a");
             for now in 101..112 {
-                let mut reading = Reading { heard: at(now), ..reading("a", MemberEntry::Admitted) };
+                let mut reading = Reading {
+                    heard: at(now),
+                    ..reading("a", MemberEntry::Admitted)
+                };
                 reading.record.newcomer = 2;
-                reading.replication.replicas.retain(|_| !gone.contains(&now));
+                reading
+                    .replication
+                    .replicas
+                    .retain(|_| !gone.contains(&now));
                 member.handle_refresh(reading, at(now), false, &server());
                 let done = (member.vouched == 2, member.may_leave());
                 assert_eq!(done, (now >= acts, now >= acts), "{gone:?} at {now}");
@@ -539,18 +645,30 @@ mod tests {
         for (refreshes, settles, expected) in cases {
             let mut member = join(None, "a");
             for &(sent, offset, acknowledged) in refreshes {
-                let progress =
-                    Progress { sent: at(sent), offset, acknowledged, settles: at(settles) };
+                let progress = Progress {
+                    sent: at(sent),
+                    offset,
+                    acknowledged,
+                    settles: at(settles),
+                };
                 member.note_progress(progress, at(100), &server());
             }
-            assert_eq!(member.info.replicated, at(expected), "{refreshes:?}, settles at {settles}");
+            assert_eq!(
+                member.info.replicated,
+                at(expected),
+                "{refreshes:?}, settles at {settles}"
+            );
         }
     }
 
     #[test]
     fn s9_an_id_checks_in_with_the_next_term_only() {
-        let check_in =
-            |terms: &[&str]| terms.iter().fold(None, |it, term| Some(join(it, term)))?.check_in;
+        let check_in = |terms: &[&str]| {
+            terms
+                .iter()
+                .fold(None, |it, term| Some(join(it, term)))?
+                .check_in
+        };
         assert_eq!(check_in(&["a", "a"]), None);
         assert_eq!(check_in(&["a", "b", "b"]).as_deref(), Some("in a"));
         assert_eq!(check_in(&["a", "b", "c"]).as_deref(), Some("in b"));

@@ -65,7 +65,12 @@ impl Primary {
         known: &KnownServers,
         context: &Context,
     ) -> Result<Self, Cause> {
-        let Context { index, clock, settings, .. } = context;
+        let Context {
+            index,
+            clock,
+            settings,
+            ..
+        } = context;
         let (primary_lease, began) = (Arc::new(PrimaryLease::new(*clock)), clock.now());
         // A push from a primary that may have been replaced is dropped. The next poll finds its
         // vote.
@@ -138,7 +143,9 @@ impl Primary {
     /// How long the primary lease lasts, if the server has terms.
     #[cfg(feature = "cli")]
     pub(in crate::node) fn term_lease(&self) -> Option<std::time::Duration> {
-        self.kind.has_terms().then_some(self.server.timing.primary_lease)
+        self.kind
+            .has_terms()
+            .then_some(self.server.timing.primary_lease)
     }
 
     /// Whether a reply that arrived now would count.
@@ -214,8 +221,15 @@ impl Primary {
     pub(in crate::node) async fn heartbeat(&self) {
         let (sent, session) = (self.clock.now(), &self.session);
         let has_replication = session.found.replication.is_some();
-        let section = if has_replication { "replication" } else { "server" };
-        let Some(info) = session.heartbeat(self.is_checked().then_some(section)).await else {
+        let section = if has_replication {
+            "replication"
+        } else {
+            "server"
+        };
+        let Some(info) = session
+            .heartbeat(self.is_checked().then_some(section))
+            .await
+        else {
             return;
         };
         if info::replication(&info).is_some_and(|it| self.kind.is_outdated_by(&it)) {
@@ -228,14 +242,18 @@ impl Primary {
     /// Why a member is not admitted yet.
     pub(in crate::node) fn not_admitted(&self) -> Cause {
         let confirmation = self.primary_lease.get();
-        confirmation.obstacle(self.clock.now()).unwrap_or(Down::NotAdmitted.into())
+        confirmation
+            .obstacle(self.clock.now())
+            .unwrap_or(Down::NotAdmitted.into())
     }
 
     /// Why the server refused the last heartbeat's write, or why its replies do not count.
     pub(in crate::node) fn refusal(&self) -> Option<Cause> {
-        self.session
-            .refusal()
-            .or_else(|| self.primary_lease.is_stale().then(|| self.primary_lease.error()))
+        self.session.refusal().or_else(|| {
+            self.primary_lease
+                .is_stale()
+                .then(|| self.primary_lease.error())
+        })
     }
 
     fn is_checked(&self) -> bool {

@@ -24,7 +24,10 @@ pub(crate) struct Reading {
 
 /// Adds the argument that tells the script about the server's replicas.
 pub(super) fn with_replicas(call: Invocation, replication: &Replication) -> Invocation {
-    call.with("attachments", replication.attachments.as_deref().unwrap_or("-"))
+    call.with(
+        "attachments",
+        replication.attachments.as_deref().unwrap_or("-"),
+    )
 }
 
 /// The term record; see `term.lua`. Times are in milliseconds of the server's clock.
@@ -118,7 +121,10 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, Cause> {
             recovery: match text(recovery)? {
                 "early" => Recovery::Early,
                 "awaiting" => Recovery::Awaiting(
-                    array(awaited)?.iter().map(client_name).collect::<Option<_>>()?,
+                    array(awaited)?
+                        .iter()
+                        .map(client_name)
+                        .collect::<Option<_>>()?,
                 ),
                 "empty" => Recovery::NoClients,
                 "unknown" => Recovery::UnknownClients,
@@ -144,7 +150,10 @@ mod tests {
     use crate::testing::resp::bulk;
 
     fn answer(words: &str) -> Vec<Value> {
-        words.split(' ').map(|word| word.parse().map_or_else(|_| bulk(word), Value::Int)).collect()
+        words
+            .split(' ')
+            .map(|word| word.parse().map_or_else(|_| bulk(word), Value::Int))
+            .collect()
     }
 
     #[test]
@@ -153,8 +162,14 @@ mod tests {
         let term = |words| read([answer(words), vec![Value::Array(answer("id:web-1"))]].concat());
         let awaiting = term("term t failover 12 8 0 2 1 admitted 7 l 0 awaiting");
         let awaiting = awaiting.expect("a reply").expect("a record");
-        assert_eq!((awaiting.begins, awaiting.entry), (12, MemberEntry::Admitted));
-        assert_eq!(awaiting.recovery, Recovery::Awaiting(vec!["web-1".to_owned()]));
+        assert_eq!(
+            (awaiting.begins, awaiting.entry),
+            (12, MemberEntry::Admitted)
+        );
+        assert_eq!(
+            awaiting.recovery,
+            Recovery::Awaiting(vec!["web-1".to_owned()])
+        );
         assert_eq!(read(answer("over")), Ok(None));
         assert_eq!(read(answer("error READONLY")), Err(Cause::deposed()));
         for words in [

@@ -79,19 +79,30 @@ impl Task<'_> {
             return Ok(());
         }
         let last = member.as_ref().map_or("", |it| &it.id);
-        let join =
-            self.invocation("join").with("term", Rng.uuid().to_string()).with("member", last);
+        let join = self
+            .invocation("join")
+            .with("term", Rng.uuid().to_string())
+            .with("member", last);
         let reading = self.introduce(join).await?;
-        let name = self.context.settings.client_name.as_deref().unwrap_or_default();
+        let name = self
+            .context
+            .settings
+            .client_name
+            .as_deref()
+            .unwrap_or_default();
         let id = || format!("{}:{name}", Rng.uuid());
-        let Primary { server, session, .. } = self.primary;
+        let Primary {
+            server, session, ..
+        } = self.primary;
         *member = Some(Member::join(member.take(), reading, server, session.id, id));
         Ok(())
     }
 
     /// Reads the term as a client would find it, and changes nothing.
     pub(in crate::node) async fn inspect(&self) -> Result<TermState, Cause> {
-        let reading = self.introduce(self.invocation("inspect").with("term", "")).await?;
+        let reading = self
+            .introduce(self.invocation("inspect").with("term", ""))
+            .await?;
         let (takeover, recovery) = (reading.takeover(&self.primary.server), reading.recovery());
         Ok(TermState {
             id: reading.record.id,
@@ -136,7 +147,10 @@ impl Task<'_> {
             .invocation("leave")
             .with("term", &member.reading.record.id)
             .with("member", &member.id);
-        let reply = self.in_time(self.primary.session.invoke(&leave)).await.and_then(record::parse);
+        let reply = self
+            .in_time(self.primary.session.invoke(&leave))
+            .await
+            .and_then(record::parse);
         match reply {
             // The record belongs to another term, so the script has changed nothing.
             Ok(None) => Some(member),
@@ -158,10 +172,20 @@ impl Task<'_> {
     /// Looks the primary up when `is_due` is notified or a look-up is [due](look_up::due). Returns
     /// when a look-up leads to another server.
     async fn look_up(&self, is_due: &Notify) {
-        let (Primary { session, kind, primary_lease, .. }, clock) =
-            (self.primary, self.context.clock);
-        let (mut open, mut last, jitter) =
-            (FuturesUnordered::new(), primary_lease.get().confirmed, Rng.up_to(LONE_LOOK_UP));
+        let (
+            Primary {
+                session,
+                kind,
+                primary_lease,
+                ..
+            },
+            clock,
+        ) = (self.primary, self.context.clock);
+        let (mut open, mut last, jitter) = (
+            FuturesUnordered::new(),
+            primary_lease.get().confirmed,
+            Rng.up_to(LONE_LOOK_UP),
+        );
         loop {
             let next = async {
                 clock.sleep_until(last.plus(LOOK_UP_GAP)).await;
@@ -200,15 +224,25 @@ impl Task<'_> {
         is_due: &Notify,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
-        let (Primary { session, primary_lease, server, reclaimed, .. }, clock) =
-            (self.primary, self.context.clock);
+        let (
+            Primary {
+                session,
+                primary_lease,
+                server,
+                reclaimed,
+                ..
+            },
+            clock,
+        ) = (self.primary, self.context.clock);
         loop {
             let (sent, vouched, leaves) =
                 (clock.now(), member.vouched, *leaving.borrow_and_update());
             // A client that is not admitted cannot send its releases, and must not wait to do so.
             let has_released =
                 self.primary.has_released() || !member.is_admitted() && member.check_in.is_none();
-            let outcome = self.refresh(member, leaves.or(reclaimed.get().copied())).await;
+            let outcome = self
+                .refresh(member, leaves.or(reclaimed.get().copied()))
+                .await;
             primary_lease.set_refresh_failure(outcome.as_ref().err().cloned());
             match outcome {
                 Ok(MemberEntry::Missing) => return SessionEnd::Expelled,
@@ -263,8 +297,14 @@ impl Task<'_> {
         member: &mut Member,
         max_counter: Option<u64>,
     ) -> Result<MemberEntry, Cause> {
-        let Context { clock, settings, .. } = self.context;
-        let Primary { primary_lease, server, .. } = self.primary;
+        let Context {
+            clock, settings, ..
+        } = self.context;
+        let Primary {
+            primary_lease,
+            server,
+            ..
+        } = self.primary;
         // A replica that left during a silence must be in the record before a write can count as
         // replicated (S10).
         if clock.now().since(member.reading.heard) > SILENT_REPLICA {
@@ -272,17 +312,28 @@ impl Task<'_> {
             member.read_replicas(replication, heard, server);
         }
         let (sent, last) = (clock.now(), &member.reading);
-        let server_clock = NodeClock { micros: last.record.now * 1000, at: last.heard };
-        let shared_age =
-            if primary_lease.get().is_idle(sent) { IDLE_SHARED_AGE } else { LOOK_UP_GAP };
+        let server_clock = NodeClock {
+            micros: last.record.now * 1000,
+            at: last.heard,
+        };
+        let shared_age = if primary_lease.get().is_idle(sent) {
+            IDLE_SHARED_AGE
+        } else {
+            LOOK_UP_GAP
+        };
         let refresh = record::with_replicas(self.invocation("refresh"), &last.replication)
             .with("route", format!("{:x}", digest(&self.discovery.name())))
-            .with("confirmed", server_clock.at(primary_lease.get().confirmed, server.drift) / 1000)
+            .with(
+                "confirmed",
+                server_clock.at(primary_lease.get().confirmed, server.drift) / 1000,
+            )
             .with("look_up_age", as_millis(shared_age))
             .with("look_up_gap", as_millis(LOOK_UP_GAP))
             .with("primary_lease", as_millis(server.timing.primary_lease))
             .with("entry_ttl", as_millis(server.timing.entry_ttl));
-        let reading = self.update(&member.refresh(refresh, sent, max_counter)).await?;
+        let reading = self
+            .update(&member.refresh(refresh, sent, max_counter))
+            .await?;
         // A replica that has left may have been promoted.
         if reading.replication.attachments != last.replication.attachments {
             primary_lease.need();
@@ -305,7 +356,11 @@ impl Task<'_> {
         loop {
             match self.inspect().await {
                 // No pause runs until a client begins the term.
-                Ok(term) => report(if term.id.is_empty() { TermState::default() } else { term }),
+                Ok(term) => report(if term.id.is_empty() {
+                    TermState::default()
+                } else {
+                    term
+                }),
                 Err(error) if error.is_deposed() => return SessionEnd::Deposed,
                 Err(_) => self.primary.session.liveness.wants_heartbeat.notify_one(),
             }
@@ -320,8 +375,12 @@ impl Task<'_> {
 
     /// Runs an action that decides whether a term must begin, and tells it about the server.
     async fn introduce(&self, call: Invocation) -> Result<Reading, Cause> {
-        let (Primary { session, server, .. }, replication) =
-            (self.primary, self.replication().await?);
+        let (
+            Primary {
+                session, server, ..
+            },
+            replication,
+        ) = (self.primary, self.replication().await?);
         let call = record::with_replicas(call, &replication)
             .with("run", &session.found.run_id)
             .with("replid", &replication.id)
@@ -329,10 +388,17 @@ impl Task<'_> {
             .with("cluster", session.connection.tag())
             .with("delay", as_millis(server.timing.delay))
             .with("grace", as_millis(server.timing.grace))
-            .with("uptime", as_millis(self.context.clock.now().since(server.serves_since)))
+            .with(
+                "uptime",
+                as_millis(self.context.clock.now().since(server.serves_since)),
+            )
             .with(
                 "lone_votes",
-                if self.discovery.is_group() { 0 } else { as_millis(server.timing.lone_votes) },
+                if self.discovery.is_group() {
+                    0
+                } else {
+                    as_millis(server.timing.lone_votes)
+                },
             );
         self.update(&call).await
     }
@@ -342,39 +408,65 @@ impl Task<'_> {
         let reply = self.in_time(self.primary.session.invoke(call)).await?;
         let (heard, replication) = (self.context.clock.now(), self.replication().await?);
         let record = record::parse(reply)?.ok_or_else(Cause::deposed)?;
-        Ok(Reading { heard, record, replication })
+        Ok(Reading {
+            heard,
+            record,
+            replication,
+        })
     }
 
     /// Reads the server's replicas, and then their attachments. Fails unless the server is still
     /// the primary of the stream of writes that the handshake found.
     async fn replication(&self) -> Result<Replication, Cause> {
         let session = &self.primary.session;
-        let replies =
-            session.connection.requests(["replication", "stats"].map(info::command).into());
-        let replies =
-            self.in_time(async { replies.await.map_err(|it| error::failure(&it)) }).await?;
+        let replies = session
+            .connection
+            .requests(["replication", "stats"].map(info::command).into());
+        let replies = self
+            .in_time(async { replies.await.map_err(|it| error::failure(&it)) })
+            .await?;
         let [replication, stats] = replies.try_into().map_err(|_| Cause::Garbled)?;
         let replication = replication.map_err(|error| error::failure(&error))?;
         let replication = info::replication(&replication).ok_or(Cause::Garbled)?;
         if !replication.is_primary
-            || session.found.replication.as_ref().is_none_or(|it| it.id != replication.id)
+            || session
+                .found
+                .replication
+                .as_ref()
+                .is_none_or(|it| it.id != replication.id)
         {
             return Err(Cause::deposed());
         }
-        let attachments = stats.ok().and_then(|stats| info::attachments(&replication, &stats));
-        Ok(Replication { attachments, ..replication })
+        let attachments = stats
+            .ok()
+            .and_then(|stats| info::attachments(&replication, &stats));
+        Ok(Replication {
+            attachments,
+            ..replication
+        })
     }
 
     /// Makes the replicas acknowledge now, instead of within a second. The server may refuse.
     async fn prompt_replicas(&self, replication: &Replication) {
         let limit = ACKNOWLEDGEMENT.min(self.context.settings.timing.node_timeout / 2);
-        let wait = cmd("WAIT").arg(replication.heard_replicas()).arg(as_millis(limit)).clone();
-        let _ =
-            self.in_time(async { Ok(self.primary.session.connection.request(&wait).await) }).await;
+        let wait = cmd("WAIT")
+            .arg(replication.heard_replicas())
+            .arg(as_millis(limit))
+            .clone();
+        let _ = self
+            .in_time(async { Ok(self.primary.session.connection.request(&wait).await) })
+            .await;
     }
 
     async fn in_time<T>(&self, call: impl Future<Output = Result<T, Cause>>) -> Result<T, Cause> {
-        let Context { clock, settings, .. } = self.context;
-        timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), call).await
+        let Context {
+            clock, settings, ..
+        } = self.context;
+        timeout_at(
+            *clock,
+            clock.now().plus(settings.timing.node_timeout * 2),
+            call,
+        )
+        .await
     }
 }

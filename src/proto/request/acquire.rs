@@ -158,43 +158,59 @@ impl Request {
                 vote.standing = Standing::Unknown;
             }
         }
-        self.events.push(EventKind::Acquired { token, wait: now.since(self.made) });
+        self.events.push(EventKind::Acquired {
+            token,
+            wait: now.since(self.made),
+        });
         Some(token)
     }
 
     /// The fencing token, if the request may become the holder: a quorum of its votes are valid and
     /// have the token (R9).
     pub(super) fn grant(&self, now: Time) -> Option<u64> {
-        let Phase::Waiting { scan, .. } = &self.phase else { return None };
-        let has_room = || scan.as_ref().is_some_and(|scan| scan.has_room(self.listed()));
+        let Phase::Waiting { scan, .. } = &self.phase else {
+            return None;
+        };
+        let has_room = || {
+            scan.as_ref()
+                .is_some_and(|scan| scan.has_room(self.listed()))
+        };
         let is_current = || self.resumes == Time::ORIGIN || self.known_as_of() >= self.resumes;
-        self.token(now).filter(|_| is_current() && (!self.needs_scan() || has_room()))
+        self.token(now)
+            .filter(|_| is_current() && (!self.needs_scan() || has_room()))
     }
 
     /// Like `grant`, but only while half of the validity is left. After a pause, the next replies
     /// restore the validity.
     pub(super) fn fresh_grant(&self, cx: Cx<'_>) -> Option<u64> {
         let least = cx.now.plus(cx.timing.least_validity(self.ttl));
-        self.grant(cx.now).filter(|_| self.valid_until(cx.now) >= Some(least))
+        self.grant(cx.now)
+            .filter(|_| self.valid_until(cx.now) >= Some(least))
     }
 
     /// The lowest value that a quorum's counters have reached, and had not passed when their votes
     /// became valid (R9).
     fn token(&self, now: Time) -> Option<u64> {
         let is_agreed = |token: &u64| {
-            let has_it =
-                self.valid(now).filter(|validity| (validity.first..=validity.seen).contains(token));
+            let has_it = self
+                .valid(now)
+                .filter(|validity| (validity.first..=validity.seen).contains(token));
             has_it.count() >= self.quorum().size()
         };
-        self.valid(now).map(|validity| validity.first).filter(is_agreed).min()
+        self.valid(now)
+            .map(|validity| validity.first)
+            .filter(is_agreed)
+            .min()
     }
 
     /// The value to which every command raises the node's counter (R8). If a quorum of votes has no
     /// common token, this is the highest of their counters: any quorum can agree on it, whichever
     /// node fails meanwhile.
     pub(super) fn floor(&self, now: Time) -> u64 {
-        let highest =
-            || self.valid_until(now).and(self.valid(now).map(|validity| validity.first).max());
+        let highest = || {
+            self.valid_until(now)
+                .and(self.valid(now).map(|validity| validity.first).max())
+        };
         let token = match &self.phase {
             Phase::Held(lease) => Some(lease.token),
             _ => self.token(now).or_else(highest),
@@ -206,7 +222,10 @@ impl Request {
     /// R10).
     pub(crate) fn recorded(&self) -> Option<u64> {
         self.quorum().reached(
-            self.votes.iter().filter(|vote| self.is_recorded(vote)).filter_map(Vote::ahead),
+            self.votes
+                .iter()
+                .filter(|vote| self.is_recorded(vote))
+                .filter_map(Vote::ahead),
         )
     }
 
@@ -234,7 +253,10 @@ impl Request {
     pub(super) fn may_reconnect(&self, node: NodeIndex, cx: Cx<'_>) -> bool {
         match cx.nodes.session(node) {
             Ok(_) => {
-                matches!(self.votes[node].failure, Some(Cause::Broken | Cause::Down(_)))
+                matches!(
+                    self.votes[node].failure,
+                    Some(Cause::Broken | Cause::Down(_))
+                )
             }
             Err(_) => cx.nodes.is_connecting(node),
         }
@@ -247,20 +269,27 @@ impl Request {
 
     /// For each node, whether it can help to grant this request, and if not, why.
     fn obstacles(&self, cx: Cx<'_>) -> Tally {
-        self.tally(cx, |node, vote| match (self.failure(node, cx), &vote.standing) {
-            (Some(error), _) => Verdict::Fails(error.clone()),
-            (None, Standing::Waiting { .. }) if cx.nodes.quorum_grace_end() > Some(cx.now) => {
-                cx.nodes.grace(node, cx.now).map_or(Verdict::Agrees, Verdict::Fails)
+        self.tally(cx, |node, vote| {
+            match (self.failure(node, cx), &vote.standing) {
+                (Some(error), _) => Verdict::Fails(error.clone()),
+                (None, Standing::Waiting { .. }) if cx.nodes.quorum_grace_end() > Some(cx.now) => {
+                    cx.nodes
+                        .grace(node, cx.now)
+                        .map_or(Verdict::Agrees, Verdict::Fails)
+                }
+                // A request that stands aside has only sent releases.
+                (None, Standing::Waiting { .. } | Standing::Released { .. }) => Verdict::Agrees,
+                (None, Standing::Voted { counter, .. }) => match cx.nodes.grace(node, cx.now) {
+                    Some(grace) if vote.validity(cx.now).is_none() => Verdict::Fails(grace),
+                    _ if *counter < self.floor(cx.now) => Verdict::Open,
+                    _ => Verdict::Agrees,
+                },
+                (None, _) if self.is_try => Verdict::Open,
+                (None, _) => cx
+                    .nodes
+                    .grace(node, cx.now)
+                    .map_or(Verdict::Open, Verdict::Fails),
             }
-            // A request that stands aside has only sent releases.
-            (None, Standing::Waiting { .. } | Standing::Released { .. }) => Verdict::Agrees,
-            (None, Standing::Voted { counter, .. }) => match cx.nodes.grace(node, cx.now) {
-                Some(grace) if vote.validity(cx.now).is_none() => Verdict::Fails(grace),
-                _ if *counter < self.floor(cx.now) => Verdict::Open,
-                _ => Verdict::Agrees,
-            },
-            (None, _) if self.is_try => Verdict::Open,
-            (None, _) => cx.nodes.grace(node, cx.now).map_or(Verdict::Open, Verdict::Fails),
         })
     }
 
@@ -270,7 +299,8 @@ impl Request {
             Wait::WhileMoving(Some(duration)) => duration,
             Wait::WhileMoving(None) | Wait::AtMost(_) => Duration::MAX,
         };
-        self.stalls_at(without_moving, cx).min(time_limit.deadline())
+        self.stalls_at(without_moving, cx)
+            .min(time_limit.deadline())
     }
 
     /// When the request will have waited for `without_moving` at one position. A try has a limit of
@@ -280,19 +310,34 @@ impl Request {
     /// queries all nodes again, and gives up if their replies show that it is still stuck (R2).
     /// Without a quorum, it gives up once the outage itself has lasted as long as the limit.
     fn stalls_at(&mut self, without_moving: Duration, cx: Cx<'_>) -> Time {
-        let Cx { now, nodes, timing, driver_ran } = cx;
+        let Cx {
+            now,
+            nodes,
+            timing,
+            driver_ran,
+        } = cx;
         self.note_outage(cx);
-        let limit = if self.is_try { timing.try_limit() } else { without_moving };
+        let limit = if self.is_try {
+            timing.try_limit()
+        } else {
+            without_moving
+        };
         // A grace does not count against a waiter's time limit. It does count for a try, which must
         // not wait behind such a waiter.
-        let paused_until = if self.is_try { Time::ORIGIN } else { nodes.paused_until() };
+        let paused_until = if self.is_try {
+            Time::ORIGIN
+        } else {
+            nodes.paused_until()
+        };
         let end = self.moved.max(paused_until).plus(limit);
         if now < end {
             return end;
         }
         if self.checked < Some(end) {
             self.checked = Some(now);
-            self.votes.iter_mut().for_each(|vote| vote.is_prompted |= vote.failure.is_none());
+            self.votes
+                .iter_mut()
+                .for_each(|vote| vote.is_prompted |= vote.failure.is_none());
         }
         match self.outage {
             _ if self.is_stuck() => end,
@@ -320,7 +365,8 @@ impl Request {
     /// Whether a quorum has replied since the request reached its limit, and another request still
     /// blocks it.
     pub(super) fn is_stuck(&self) -> bool {
-        self.checked.is_some_and(|at| self.known_as_of() >= at && self.has_seen_rival_since(at))
+        self.checked
+            .is_some_and(|at| self.known_as_of() >= at && self.has_seen_rival_since(at))
     }
 
     /// Whether another request has been in the way. For a try, the votes seen during a pause prove
@@ -347,7 +393,9 @@ impl Request {
 
     /// The time as of which the request knows the queue on a quorum of the nodes.
     fn known_as_of(&self) -> Time {
-        self.quorum().reached(self.votes.iter().map(|vote| vote.known_as_of)).unwrap_or_default()
+        self.quorum()
+            .reached(self.votes.iter().map(|vote| vote.known_as_of))
+            .unwrap_or_default()
     }
 
     /// The failure of a request whose time limit has ended although nothing was in its way. The

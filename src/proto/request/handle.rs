@@ -78,10 +78,17 @@ impl Request {
             }
             Phase::Held(lease) if self.lease_end(lease, cx.now) <= cx.now => {
                 // A deleted vote is the cause if no quorum has confirmed the lease since.
-                self.lose(lease.doubt.map_or(LeaseLost::Expired, |_| LeaseLost::QuorumLost), cx);
+                self.lose(
+                    lease
+                        .doubt
+                        .map_or(LeaseLost::Expired, |_| LeaseLost::QuorumLost),
+                    cx,
+                );
             }
             Phase::Held(lease) => {
-                let is_settled = lease.doubt.is_some_and(|doubt| self.confirmed(cx) >= Some(doubt));
+                let is_settled = lease
+                    .doubt
+                    .is_some_and(|doubt| self.confirmed(cx) >= Some(doubt));
                 if let (Phase::Held(lease), true) = (&mut self.phase, is_settled) {
                     lease.doubt = None;
                 }
@@ -93,18 +100,33 @@ impl Request {
     fn on_reply(&mut self, node: NodeIndex, reply: Reply, cx: Cx<'_>) {
         let was_foreign =
             std::mem::replace(&mut self.is_foreign, matches!(reply, Reply::Foreign(_)));
-        self.events.extend((self.is_foreign && !was_foreign).then_some(EventKind::Foreign));
-        let reply = if let Reply::Foreign(actual) = reply { *actual } else { reply };
+        self.events
+            .extend((self.is_foreign && !was_foreign).then_some(EventKind::Foreign));
+        let reply = if let Reply::Foreign(actual) = reply {
+            *actual
+        } else {
+            reply
+        };
         let (valid_before, vote) = (self.valid_until(cx.now), &mut self.votes[node]);
         let was_valid = vote.validity(cx.now).is_some();
         vote.on_reply(&reply, cx.now, cx.timing);
         let was_deleted = was_valid && vote.validity(cx.now).is_none();
         let is_current = vote.replied_round == self.round;
         match (&mut self.phase, reply) {
-            (Phase::Waiting { .. }, Reply::Voted { outranked: true, .. }) => self.give_back(),
-            (Phase::Waiting { scan: Some(scan), .. }, Reply::Voted { owners: Some(list), .. })
-                if is_current =>
-            {
+            (
+                Phase::Waiting { .. },
+                Reply::Voted {
+                    outranked: true, ..
+                },
+            ) => self.give_back(),
+            (
+                Phase::Waiting {
+                    scan: Some(scan), ..
+                },
+                Reply::Voted {
+                    owners: Some(list), ..
+                },
+            ) if is_current => {
                 scan.add(node, list, cx.nodes.quorum());
             }
             (Phase::Held(_), Reply::Revoked) => self.let_expire(LeaseLost::Revoked, cx),
@@ -145,7 +167,11 @@ impl Request {
         };
         if lease.renews && after >= lease.renewed_until.plus(cx.timing.refresh(lease.ttl) / 2) {
             let (token, ttl) = (lease.token, cx.timing.period(lease.ttl));
-            self.events.push(EventKind::Renewed { token, margin: before.since(cx.now), ttl });
+            self.events.push(EventKind::Renewed {
+                token,
+                margin: before.since(cx.now),
+                ttl,
+            });
             lease.renewed_until = after;
         }
     }
@@ -159,13 +185,26 @@ impl Request {
         self.advance_scan(cx);
         let (is_granted, waiter_ttl) =
             (self.grant(cx.now).is_some(), cx.timing.waiter_ttl(self.ttl));
-        let Phase::Waiting { granted, .. } = &mut self.phase else { return };
+        let Phase::Waiting { granted, .. } = &mut self.phase else {
+            return;
+        };
         *granted = is_granted.then(|| granted.unwrap_or(cx.now));
         if let Some(since) = granted.filter(|since| since.plus(waiter_ttl) <= cx.now) {
-            self.stand_aside(Aside::Unpolled, EventKind::Unpolled { granted: cx.now.since(since) });
+            self.stand_aside(
+                Aside::Unpolled,
+                EventKind::Unpolled {
+                    granted: cx.now.since(since),
+                },
+            );
         } else if self.cut_off_at(cx).is_some_and(|at| at <= cx.now) {
             let timeout = cx.timing.timeout(self.ttl);
-            self.stand_aside(Aside::CutOff, EventKind::CutOff { timeout, waiter_ttl });
+            self.stand_aside(
+                Aside::CutOff,
+                EventKind::CutOff {
+                    timeout,
+                    waiter_ttl,
+                },
+            );
         }
     }
 
@@ -173,9 +212,10 @@ impl Request {
     /// a higher ticket, because its quorum includes a node whose counter has reached ours (F1).
     fn agree(&mut self, cx: Cx<'_>) {
         let proposals = self.votes.iter().filter_map(|vote| match vote.standing {
-            Standing::Voted { counter: ticket, .. } | Standing::Waiting { ticket, .. } => {
-                Some(ticket)
+            Standing::Voted {
+                counter: ticket, ..
             }
+            | Standing::Waiting { ticket, .. } => Some(ticket),
             _ => None,
         });
         if self.ticket.is_some() || proposals.clone().count() < self.quorum().size() {
@@ -191,7 +231,8 @@ impl Request {
                 _ => None,
             };
             let nodes = Vec::from_iter(cx.nodes.indices().filter_map(left));
-            self.events.extend((!nodes.is_empty()).then_some(EventKind::InGrace { nodes }));
+            self.events
+                .extend((!nodes.is_empty()).then_some(EventKind::InGrace { nodes }));
         }
     }
 
@@ -202,7 +243,9 @@ impl Request {
         if self.ticket.is_none() || self.position.is_none() && !has_to_wait() {
             return;
         }
-        let Some(position) = self.quorum().earliest(self.votes.iter().filter_map(Vote::ahead))
+        let Some(position) = self
+            .quorum()
+            .earliest(self.votes.iter().filter_map(Vote::ahead))
         else {
             return;
         };
@@ -217,11 +260,15 @@ impl Request {
     /// Begins, continues or abandons the scan of a request for permits. On a single node, a vote is
     /// the permit.
     fn advance_scan(&mut self, cx: Cx<'_>) {
-        let Phase::Waiting { scan, .. } = &self.phase else { return };
+        let Phase::Waiting { scan, .. } = &self.phase else {
+            return;
+        };
         let has_quorum = self.needs_scan() && self.valid_until(cx.now).is_some();
         let is_due = |scan: &Scan| self.next_scan(scan, cx).is_some_and(|at| at <= cx.now);
         let asks = has_quorum && scan.as_deref().is_none_or(is_due);
-        let Phase::Waiting { scan, .. } = &mut self.phase else { return };
+        let Phase::Waiting { scan, .. } = &mut self.phase else {
+            return;
+        };
         match scan {
             _ if !has_quorum => *scan = None,
             None => *scan = Some(Box::new(Scan::new(cx.now))),
@@ -230,7 +277,9 @@ impl Request {
         }
         if asks {
             self.round += 1;
-            self.votes.iter_mut().for_each(|vote| vote.is_prompted |= vote.failure.is_none());
+            self.votes
+                .iter_mut()
+                .for_each(|vote| vote.is_prompted |= vote.failure.is_none());
         }
     }
 
@@ -247,7 +296,10 @@ impl Request {
         if !is_complete && scan.lists() < self.quorum().size() {
             return None;
         }
-        Some(scan.next_round_at(is_complete).min(scan.began.plus(cx.timing.poll(self.ttl))))
+        Some(
+            scan.next_round_at(is_complete)
+                .min(scan.began.plus(cx.timing.poll(self.ttl))),
+        )
     }
 
     /// Whether the nodes agree on the requests ahead of a try, and those leave no room for
@@ -270,9 +322,15 @@ impl Request {
         if !self.is_cut_off(cx) {
             return None;
         }
-        let heard = self.quorum().reached(self.votes.iter().map(|vote| vote.replied_at))?;
+        let heard = self
+            .quorum()
+            .reached(self.votes.iter().map(|vote| vote.replied_at))?;
         let ahead = self.votes.iter().filter_map(Vote::ahead).min().unwrap_or(0);
-        Some(heard.max(self.moved).plus(cx.timing.waiter_ttl_behind(self.ttl, ahead)))
+        Some(
+            heard
+                .max(self.moved)
+                .plus(cx.timing.waiter_ttl_behind(self.ttl, ahead)),
+        )
     }
 
     fn stand_aside(&mut self, why: Aside, event: EventKind) {

@@ -32,10 +32,15 @@ impl Request {
     /// Gives the lease to a guard, whose options apply from `now` on. Returns false if the request
     /// is not the holder.
     pub(crate) fn hold(&mut self, hold: Hold, now: Time) -> bool {
-        let Phase::Held(lease) = &mut self.phase else { return false };
+        let Phase::Held(lease) = &mut self.phase else {
+            return false;
+        };
         (lease.has_guard, lease.renews) = (true, hold.auto_extend);
         self.taken_until = now.plus(hold.min_hold);
-        lease.keep_until = lease.keep_until.max(now.plus(lease.ttl)).max(self.taken_until);
+        lease.keep_until = lease
+            .keep_until
+            .max(now.plus(lease.ttl))
+            .max(self.taken_until);
         lease.max_hold_end = hold.max_hold.map(|duration| now.plus(duration));
         true
     }
@@ -61,8 +66,11 @@ impl Request {
 
     /// The session over which a node has confirmed the lease in `round` or later.
     pub(crate) fn confirmed_over(&self, node: NodeIndex, round: u32, cx: Cx<'_>) -> Option<u64> {
-        let (Phase::Held(lease), vote) = (&self.phase, &self.votes[node]) else { return None };
-        vote.backed_by().filter(|_| confirmed_in(vote, lease, cx) >= Some(round))
+        let (Phase::Held(lease), vote) = (&self.phase, &self.votes[node]) else {
+            return None;
+        };
+        vote.backed_by()
+            .filter(|_| confirmed_in(vote, lease, cx) >= Some(round))
     }
 
     pub(crate) fn set_auto_extend(&mut self, auto_extend: bool) {
@@ -99,14 +107,18 @@ impl Request {
 
     /// How much longer the lease is valid; `None` unless the request is the holder.
     pub(crate) fn validity(&self, now: Time) -> Option<Duration> {
-        let Phase::Held(lease) = &self.phase else { return None };
+        let Phase::Held(lease) = &self.phase else {
+            return None;
+        };
         Some(self.lease_end(lease, now).since(now))
     }
 
     /// Whether a quorum has confirmed the lease in `round` or later; `None` while that is
     /// undecided.
     pub(super) fn verdict(&self, round: u32, cx: Cx<'_>) -> Option<Result<(), Tally>> {
-        let Phase::Held(lease) = &self.phase else { return None };
+        let Phase::Held(lease) = &self.phase else {
+            return None;
+        };
         let tally = self.tally(cx, |node, vote| match self.failure(node, cx) {
             _ if confirmed_in(vote, lease, cx) >= Some(round) => Verdict::Agrees,
             Some(error) => Verdict::Fails(error.clone()),
@@ -134,8 +146,14 @@ impl Request {
 
     /// The latest round in which a quorum has confirmed the lease.
     pub(super) fn confirmed(&self, cx: Cx<'_>) -> Option<u32> {
-        let Phase::Held(lease) = &self.phase else { return None };
-        self.quorum().reached(self.votes.iter().filter_map(|vote| confirmed_in(vote, lease, cx)))
+        let Phase::Held(lease) = &self.phase else {
+            return None;
+        };
+        self.quorum().reached(
+            self.votes
+                .iter()
+                .filter_map(|vote| confirmed_in(vote, lease, cx)),
+        )
     }
 
     pub(super) fn lease_end(&self, lease: &LeaseState, now: Time) -> Time {
@@ -147,9 +165,15 @@ impl Request {
 impl LeaseState {
     /// The ttl to request for a vote now (R7).
     pub(super) fn wanted(&self, cx: Cx<'_>) -> Duration {
-        let renewal = if self.renews { self.ttl } else { Duration::ZERO };
+        let renewal = if self.renews {
+            self.ttl
+        } else {
+            Duration::ZERO
+        };
         let wanted = self.keep_until.since(cx.now).max(renewal);
-        let most = self.max_hold_end.map(|limit| cx.timing.ttl_for(limit.since(cx.now)));
+        let most = self
+            .max_hold_end
+            .map(|limit| cx.timing.ttl_for(limit.since(cx.now)));
         whole_millis_up(most.map_or(wanted, |most| wanted.min(most)))
     }
 }

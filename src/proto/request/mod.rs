@@ -131,7 +131,10 @@ enum Phase {
     Ended(End),
 }
 
-const WAITING: Phase = Phase::Waiting { granted: None, scan: None };
+const WAITING: Phase = Phase::Waiting {
+    granted: None,
+    scan: None,
+};
 
 /// Why a request stands aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -310,7 +313,11 @@ impl Request {
 
     /// Why the lease was lost, if it was.
     pub(crate) fn loss(&self) -> Option<LeaseLost> {
-        if let End::Lost(why) = self.ended()? { Some(why) } else { None }
+        if let End::Lost(why) = self.ended()? {
+            Some(why)
+        } else {
+            None
+        }
     }
 
     /// Whether the request is still waiting: it is not the holder and has not ended.
@@ -323,7 +330,13 @@ impl Request {
     }
 
     pub(crate) fn is_granted(&self) -> bool {
-        matches!(self.phase, Phase::Waiting { granted: Some(_), .. })
+        matches!(
+            self.phase,
+            Phase::Waiting {
+                granted: Some(_),
+                ..
+            }
+        )
     }
 
     pub(crate) fn is_in_queue(&self) -> bool {
@@ -346,7 +359,10 @@ impl Request {
         let vote = &self.votes[node];
         let (limit, needs_place) = match &self.phase {
             Phase::Held(lease) => (lease.max_hold_end, false),
-            phase => (None, matches!(phase, Phase::Waiting { .. } | Phase::Aside(Aside::CutOff))),
+            phase => (
+                None,
+                matches!(phase, Phase::Waiting { .. } | Phase::Aside(Aside::CutOff)),
+            ),
         };
         vote.is_restored(session_id, limit.unwrap_or(Time::NEVER), now)
             || !needs_place && vote.is_void(now)
@@ -370,7 +386,9 @@ impl Request {
                 can_take: self.fresh_grant(cx).is_some(),
                 is_recorded: self.recorded().is_some(),
                 is_stuck: self.is_stuck(),
-                heard: self.is_try.then(|| self.count(|vote| vote.standing != Standing::Unknown)),
+                heard: self
+                    .is_try
+                    .then(|| self.count(|vote| vote.standing != Standing::Unknown)),
                 position: self.position.filter(|_| self.is_followed),
             },
             Phase::Aside(_) => Stage::Aside,
@@ -379,13 +397,23 @@ impl Request {
                 confirmed: self.confirmed(cx),
                 valid: self.valid(cx.now).count(),
             },
-            Phase::Ended(_) => Stage::Ended { has_outcome: self.release_outcome(cx).is_some() },
+            Phase::Ended(_) => Stage::Ended {
+                has_outcome: self.release_outcome(cx).is_some(),
+            },
         };
         let failures = cx.nodes.indices().filter_map(|node| self.failure(node, cx));
         let refusing = failures.filter(|error| error.is_lasting()).count();
-        let reconnecting =
-            cx.nodes.indices().filter(|it| self.is_try && self.may_reconnect(*it, cx)).count();
-        Outlook { stage, failing: self.failing(cx), refusing, reconnecting }
+        let reconnecting = cx
+            .nodes
+            .indices()
+            .filter(|it| self.is_try && self.may_reconnect(*it, cx))
+            .count();
+        Outlook {
+            stage,
+            failing: self.failing(cx),
+            refusing,
+            reconnecting,
+        }
     }
 
     /// Takes the events that have happened since the last call.
@@ -395,7 +423,15 @@ impl Request {
         }
         let (resource, holder_id) = (self.resource.clone(), self.id.text().clone());
         let (kind, ticket) = (self.id.kind(), self.position.and(self.ticket));
-        Some((Subject { resource, kind, holder_id, ticket }, std::mem::take(&mut self.events)))
+        Some((
+            Subject {
+                resource,
+                kind,
+                holder_id,
+                ticket,
+            },
+            std::mem::take(&mut self.events),
+        ))
     }
 
     // ---- Counting
@@ -414,7 +450,8 @@ impl Request {
 
     /// Until when a quorum of the votes is valid; `None` if there is no such quorum at `now`.
     fn valid_until(&self, now: Time) -> Option<Time> {
-        self.quorum().reached(self.valid(now).map(|validity| validity.until))
+        self.quorum()
+            .reached(self.valid(now).map(|validity| validity.until))
     }
 
     /// When the request got the oldest of its present votes.
@@ -430,11 +467,18 @@ impl Request {
     /// last call failed.
     fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a Cause> {
         let clock = cx.nodes.clock_error(node).filter(|_| self.waits());
-        cx.nodes.session(node).err().or(clock).or(self.votes[node].failure.as_ref())
+        cx.nodes
+            .session(node)
+            .err()
+            .or(clock)
+            .or(self.votes[node].failure.as_ref())
     }
 
     fn failing(&self, cx: Cx<'_>) -> usize {
-        cx.nodes.indices().filter(|node| self.failure(*node, cx).is_some()).count()
+        cx.nodes
+            .indices()
+            .filter(|node| self.failure(*node, cx).is_some())
+            .count()
     }
 
     fn tally(&self, cx: Cx<'_>, verdict: impl Fn(NodeIndex, &Vote) -> Verdict) -> Tally {

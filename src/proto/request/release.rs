@@ -49,7 +49,9 @@ impl Release {
 impl Request {
     /// The release that a node has confirmed, unless the vote would have expired by now anyway.
     pub(crate) fn confirmed_release(&self, node: NodeIndex, now: Time) -> Option<Release> {
-        let removed = self.votes[node].removed().filter(|removed| now < removed.expires)?;
+        let removed = self.votes[node]
+            .removed()
+            .filter(|removed| now < removed.expires)?;
         Some(Release {
             resource: self.resource.clone(),
             id: self.id.clone(),
@@ -88,11 +90,17 @@ impl Request {
             (Phase::Held(lease), End::Lost(why)) => {
                 let fault = |node: NodeIndex| {
                     let denial = self.votes[node].is_denied().then_some(Cause::NoLease);
-                    let pause = cx.nodes.session(node).ok().and_then(|_| cx.nodes.grace(node, now));
+                    let pause = cx
+                        .nodes
+                        .session(node)
+                        .ok()
+                        .and_then(|_| cx.nodes.grace(node, now));
                     Some((node, self.failure(node, cx).cloned().or(denial).or(pause)?))
                 };
                 // This includes the votes that have run out.
-                let ended = self.valid_until(Time::ORIGIN).filter(|_| why == LeaseLost::Expired);
+                let ended = self
+                    .valid_until(Time::ORIGIN)
+                    .filter(|_| why == LeaseLost::Expired);
                 Some(EventKind::Lost {
                     token: lease.token,
                     held: now.since(lease.since),
@@ -101,10 +109,14 @@ impl Request {
                     faults: cx.nodes.indices().filter_map(fault).collect(),
                 })
             }
-            (Phase::Held(lease), _) => {
-                Some(EventKind::Released { token: lease.token, held: now.since(lease.since) })
-            }
-            _ => position.map(|position| EventKind::Left { position, wait: now.since(self.made) }),
+            (Phase::Held(lease), _) => Some(EventKind::Released {
+                token: lease.token,
+                held: now.since(lease.since),
+            }),
+            _ => position.map(|position| EventKind::Left {
+                position,
+                wait: now.since(self.made),
+            }),
         };
         self.events.extend(event);
         (self.phase, self.hint, self.moved) = (Phase::Ended(end), None, now);
@@ -155,16 +167,22 @@ impl Request {
     }
 
     fn release_tally(&self, cx: Cx<'_>) -> Tally {
-        self.tally(cx, |node, vote| match (cx.nodes.session(node), &vote.failure) {
-            _ if vote.is_released() => Verdict::Agrees,
-            (Err(error), _) => Verdict::Fails(error.clone()),
-            _ if vote.expires <= cx.now => Verdict::Agrees,
-            (_, Some(error)) if vote.is_releasing() => Verdict::Fails(error.clone()),
-            _ => Verdict::Open,
+        self.tally(cx, |node, vote| {
+            match (cx.nodes.session(node), &vote.failure) {
+                _ if vote.is_released() => Verdict::Agrees,
+                (Err(error), _) => Verdict::Fails(error.clone()),
+                _ if vote.expires <= cx.now => Verdict::Agrees,
+                (_, Some(error)) if vote.is_releasing() => Verdict::Fails(error.clone()),
+                _ => Verdict::Open,
+            }
         })
     }
 
     pub(super) fn expires(&self) -> Time {
-        self.votes.iter().map(|vote| vote.expires).max().unwrap_or(Time::ORIGIN)
+        self.votes
+            .iter()
+            .map(|vote| vote.expires)
+            .max()
+            .unwrap_or(Time::ORIGIN)
     }
 }

@@ -28,7 +28,9 @@ impl Request {
     /// Returns the command for a node if one is due, and records it as sent.
     pub(crate) fn poll_transmit(&mut self, node: NodeIndex, cx: Cx<'_>) -> Option<Command> {
         self.handle_timeout(cx);
-        let Cx { now, nodes, timing, .. } = cx;
+        let Cx {
+            now, nodes, timing, ..
+        } = cx;
         self.due(node, cx).filter(|due| *due <= now)?;
         let (session, op) = (nodes.session(node).ok()?, self.op(node));
         let (grace_end, waiter_ttl) = (nodes.grace_end(node), self.waiter_ttl_on(node, cx));
@@ -43,7 +45,10 @@ impl Request {
             }
             Phase::Aside(_) | Phase::Ended(_) => ttl = whole_millis_up(self.taken_until.since(now)),
             // A node in its grace may have forgotten a holder, so its list would prove nothing.
-            Phase::Waiting { scan: Some(scan), granted: None } if grace_end <= scan.began => {
+            Phase::Waiting {
+                scan: Some(scan),
+                granted: None,
+            } if grace_end <= scan.began => {
                 since = Some(session.millis_at(scan.began, timing));
             }
             _ => {}
@@ -56,8 +61,11 @@ impl Request {
         // No drift allowance here: after an idle time, it could use up a short place before the
         // command arrives (F2).
         let place_end = session.clock.at(now.plus(waiter_ttl), 0.0) / 1000;
-        let expiry =
-            vote.next_expiry(place_end, session.pushes, waiter_ttl > timing.waiter_ttl(self.ttl));
+        let expiry = vote.next_expiry(
+            place_end,
+            session.pushes,
+            waiter_ttl > timing.waiter_ttl(self.ttl),
+        );
         let ends = now.plus(timing.by_a_slow_clock(timeout));
         let lasts = match op {
             Op::Release => None,
@@ -91,7 +99,18 @@ impl Request {
             expires,
         );
         let (resource, id, ticket) = (self.resource.clone(), self.id.clone(), self.ticket);
-        Some(Command { op, resource, id, ticket, floor, hint, ttl, expiry, since, timeout })
+        Some(Command {
+            op,
+            resource,
+            id,
+            ticket,
+            floor,
+            hint,
+            ttl,
+            expiry,
+            since,
+            timeout,
+        })
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) must run next, whatever the nodes do.
@@ -100,7 +119,10 @@ impl Request {
             Phase::Waiting { granted, scan } => {
                 let unpolled = granted.map(|since| since.plus(cx.timing.waiter_ttl(self.ttl)));
                 let next_scan = scan.as_ref().and_then(|scan| self.next_scan(scan, cx));
-                [unpolled, next_scan, self.cut_off_at(cx)].into_iter().flatten().min()
+                [unpolled, next_scan, self.cut_off_at(cx)]
+                    .into_iter()
+                    .flatten()
+                    .min()
             }
             Phase::Held(lease) => Some(self.lease_end(lease, cx.now)),
             Phase::Aside(_) => None,
@@ -123,7 +145,9 @@ impl Request {
     /// When to send the next command to a node; `None` if nothing is to be sent, or nothing can be.
     pub(crate) fn due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         let vote = &self.votes[node];
-        let free_from = vote.free_from().filter(|_| cx.nodes.session(node).is_ok())?;
+        let free_from = vote
+            .free_from()
+            .filter(|_| cx.nodes.session(node).is_ok())?;
         let routine = match &self.phase {
             Phase::Waiting { .. } if cx.nodes.clock_error(node).is_some() => None,
             Phase::Waiting { .. } if vote.last().is_some_and(|last| last.at < self.resumes) => {
@@ -137,16 +161,27 @@ impl Request {
         }?;
         // A failure delays a repeat, but not the switch to a release or back from one.
         let is_repeat = |last: &&Sent| (last.op == Op::Release) == (self.op(node) == Op::Release);
-        let failed = vote.last().filter(is_repeat).filter(|_| vote.failure.is_some());
+        let failed = vote
+            .last()
+            .filter(is_repeat)
+            .filter(|_| vote.failure.is_some());
         let retry = failed.map(|last| {
-            let backoff = self
-                .ended()
-                .map_or(Duration::ZERO, |_| last.at.since(self.moved).min(LONGEST_RETRY));
-            last.at.plus(cx.timing.retry(self.waiter_ttl_on(node, cx)).max(backoff))
+            let backoff = self.ended().map_or(Duration::ZERO, |_| {
+                last.at.since(self.moved).min(LONGEST_RETRY)
+            });
+            last.at
+                .plus(cx.timing.retry(self.waiter_ttl_on(node, cx)).max(backoff))
         });
-        let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
-        let opens =
-            if self.is_newcomer(node, cx.now) { cx.nodes.tickets_from(node) } else { AT_ONCE };
+        let due = if vote.is_prompted {
+            AT_ONCE
+        } else {
+            retry.unwrap_or(routine)
+        };
+        let opens = if self.is_newcomer(node, cx.now) {
+            cx.nodes.tickets_from(node)
+        } else {
+            AT_ONCE
+        };
         Some(due.max(free_from).max(opens))
     }
 
@@ -161,9 +196,13 @@ impl Request {
 
     fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Time {
         let (vote, timing) = (&self.votes[node], cx.timing);
-        let Some(last) = vote.last() else { return AT_ONCE };
-        let keep_alive =
-            coalesce(last.at, timing.keep_alive(self.shorter_waiter_ttl(last, node, cx)));
+        let Some(last) = vote.last() else {
+            return AT_ONCE;
+        };
+        let keep_alive = coalesce(
+            last.at,
+            timing.keep_alive(self.shorter_waiter_ttl(last, node, cx)),
+        );
         let poll = match cx.nodes.pushes() {
             true => timing.poll(self.ttl),
             false => {
@@ -173,7 +212,9 @@ impl Request {
         match vote.standing {
             // Write the agreed ticket back.
             Standing::Waiting { ticket, ahead, .. }
-                if self.ticket.is_some_and(|own| own != ticket || ahead.is_none()) =>
+                if self
+                    .ticket
+                    .is_some_and(|own| own != ticket || ahead.is_none()) =>
             {
                 AT_ONCE
             }
@@ -210,11 +251,13 @@ impl Request {
     /// this, since all those ahead of it may be dead (R13).
     fn when_unblocked(&self, vote: &Vote) -> Time {
         match vote.standing {
-            Standing::Waiting { blocked_until, ahead, .. }
-                if self.is_foremost || ahead < Some(FRONT) =>
-            {
-                blocked_until.plus(PAUSE).max(vote.replied_at.plus(LEAST_INTERVAL))
-            }
+            Standing::Waiting {
+                blocked_until,
+                ahead,
+                ..
+            } if self.is_foremost || ahead < Some(FRONT) => blocked_until
+                .plus(PAUSE)
+                .max(vote.replied_at.plus(LEAST_INTERVAL)),
             _ => Time::NEVER,
         }
     }
@@ -231,15 +274,18 @@ impl Request {
         if wanted < LEAST_INTERVAL || lease.doubt.is_some_and(is_on_hold) {
             return None;
         }
-        let Some(last) = vote.last() else { return Some(AT_ONCE) };
+        let Some(last) = vote.last() else {
+            return Some(AT_ONCE);
+        };
         Some(match vote.standing {
             Standing::Voted { ttl, .. } if ttl < wanted => AT_ONCE,
             Standing::Voted { .. } => {
                 coalesce(last.at, cx.timing.refresh(lease.ttl)).min(when_counted(vote, node, cx))
             }
-            Standing::Waiting { ticket: REPAIR_TICKET, .. } => {
-                coalesce(last.at, cx.timing.poll(self.ttl)).min(self.when_unblocked(vote))
-            }
+            Standing::Waiting {
+                ticket: REPAIR_TICKET,
+                ..
+            } => coalesce(last.at, cx.timing.poll(self.ttl)).min(self.when_unblocked(vote)),
             // This node's push is probably on its way.
             Standing::Waiting { ahead: Some(_), .. } => lease.since.plus(PUSH_WAIT),
             _ => AT_ONCE,

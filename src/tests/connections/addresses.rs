@@ -53,16 +53,29 @@ async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_serve
             *reply = unknown();
         }
     });
-    let failed = super::connect(&cluster).await.try_lock("r", TTL).await.unwrap_err();
+    let failed = super::connect(&cluster)
+        .await
+        .try_lock("r", TTL)
+        .await
+        .unwrap_err();
     assert!(failed.to_string().contains("several servers"), "{failed}");
-    assert!(awaited(&listener, "node lost").await.get("cause").contains("several servers"));
+    assert!(
+        awaited(&listener, "node lost")
+            .await
+            .get("cause")
+            .contains("several servers")
+    );
 
     tap(&cluster, move |_, exchange, reply| {
         if exchange.words[0] == "EVALSHA" {
             *reply = unknown();
         }
     });
-    let refused = FifoRedlock::builder().memory(&cluster).connect().await.unwrap_err();
+    let refused = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect()
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("several servers"), "{refused}");
 }
 
@@ -72,11 +85,16 @@ async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_serve
 async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: bool) {
     let cluster = servers(4).await;
     point(&cluster, "first", 0);
-    let waiter = builder(&cluster, 0, &["first", "memory-1", "memory-2"]).connect().await.unwrap();
+    let waiter = builder(&cluster, 0, &["first", "memory-1", "memory-2"])
+        .connect()
+        .await
+        .unwrap();
     cluster.network.state().link(0, 0).blocks_replies = cut_off_for > 0;
     sleep(secs(cut_off_for)).await;
-    let holder =
-        builder(&cluster, 1, &["memory-0", "memory-1", "nowhere"]).connect().await.unwrap();
+    let holder = builder(&cluster, 1, &["memory-0", "memory-1", "nowhere"])
+        .connect()
+        .await
+        .unwrap();
     let guard = holder.lock("r", GRACE).await.unwrap();
     let waiting = tokio::spawn(waiter.lock("r", GRACE));
 
@@ -86,7 +104,10 @@ async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: b
         // When it reconnects, the waiter must not mistake server 3 for its original server.
         sleep(secs(2)).await;
         let reset = |it: &mut crate::testing::network::NetworkState| {
-            it.connections.values_mut().filter(|it| it.server == 3).for_each(|it| it.reset());
+            it.connections
+                .values_mut()
+                .filter(|it| it.server == 3)
+                .for_each(|it| it.reset());
         };
         cluster.network.change(reset);
     }
@@ -105,24 +126,38 @@ async fn s5_a_server_that_takes_the_place_of_another_has_no_vote_at_first() {
 async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_the_grace() {
     let cluster = servers(2).await;
     point(&cluster, "redis", 0);
-    let client = builder(&cluster, 0, &["redis"]).partitions(3).connect().await.unwrap();
+    let client = builder(&cluster, 0, &["redis"])
+        .partitions(3)
+        .connect()
+        .await
+        .unwrap();
     point(&cluster, "redis", 1);
     cluster.server(0).stop();
     sleep(secs(1)).await;
     for name in ["export", "report", "invoice"] {
         let refused = client.try_lock(name, TTL).await.unwrap_err();
-        assert!(refused.to_string().contains("started recently"), "{refused}");
+        assert!(
+            refused.to_string().contains("started recently"),
+            "{refused}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn s5_a_partition_that_is_opened_after_a_restart_waits_for_the_grace() {
     let cluster = servers(1).await;
-    let client = builder(&cluster, 0, &["memory-0"]).partitions(3).connect().await.unwrap();
+    let client = builder(&cluster, 0, &["memory-0"])
+        .partitions(3)
+        .connect()
+        .await
+        .unwrap();
     cluster.server(0).restart();
     for name in ["export", "report", "invoice"] {
         let refused = client.try_lock(name, TTL).await.unwrap_err();
-        assert!(refused.to_string().contains("started recently"), "{refused}");
+        assert!(
+            refused.to_string().contains("started recently"),
+            "{refused}"
+        );
     }
 }
 
@@ -132,7 +167,11 @@ async fn a_slow_resolver_is_named_and_waited_for() {
     cluster.network.state().hosts[0].dns_delay = secs(5);
     let client = builder(&cluster, 0, &["memory-0"]).connect_lazy().unwrap();
     sleep(millis(600)).await;
-    assert!(client.health().to_string().contains("DNS"), "{}", client.health());
+    assert!(
+        client.health().to_string().contains("DNS"),
+        "{}",
+        client.health()
+    );
     drop(client.lock("r", TTL).await.unwrap());
 }
 
@@ -141,15 +180,43 @@ async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid
     let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
     cluster.server(0).restart();
     let remote = || builder(&cluster, 0, &["memory-0"]);
-    let refused = remote().connect().await.unwrap().try_lock("r", TTL).await.unwrap_err();
-    assert!(refused.to_string().contains("started recently"), "{refused}");
-    let warning = listener.told().into_iter().find(|it| it.level == "WARN").unwrap();
+    let refused = remote()
+        .connect()
+        .await
+        .unwrap()
+        .try_lock("r", TTL)
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("started recently"),
+        "{refused}"
+    );
+    let warning = listener
+        .told()
+        .into_iter()
+        .find(|it| it.level == "WARN")
+        .unwrap();
     assert!(warning.number("left_ms") > 29_000, "{warning:?}");
-    assert!(warning.get("help").contains(".restart_grace(Duration::ZERO)"), "{warning:?}");
+    assert!(
+        warning
+            .get("help")
+            .contains(".restart_grace(Duration::ZERO)"),
+        "{warning:?}"
+    );
 
     let local = FifoRedlock::builder().memory(&cluster);
-    for builder in [local, remote().restart_grace(secs(0)), remote().wait_after_cold_start(false)] {
-        let guard = builder.connect().await.unwrap().try_lock("r", TTL).await.unwrap();
+    for builder in [
+        local,
+        remote().restart_grace(secs(0)),
+        remote().wait_after_cold_start(false),
+    ] {
+        let guard = builder
+            .connect()
+            .await
+            .unwrap()
+            .try_lock("r", TTL)
+            .await
+            .unwrap();
         guard.unwrap().release().await.unwrap();
     }
 }
@@ -169,10 +236,19 @@ async fn l1_a_cluster_works_at_once_if_each_member_lists_itself_under_a_stale_ad
             }
         });
 
-        let redlock = builder(&cluster, 0, &["service"]).partitions(3).connect_lazy().unwrap();
+        let redlock = builder(&cluster, 0, &["service"])
+            .partitions(3)
+            .connect_lazy()
+            .unwrap();
 
         for name in ["a", "b", "c", "d", "e", "f"] {
-            drop(redlock.lock(name, TTL).wait_timeout(millis(50)).await.unwrap());
+            drop(
+                redlock
+                    .lock(name, TTL)
+                    .wait_timeout(millis(50))
+                    .await
+                    .unwrap(),
+            );
         }
     }
 }
@@ -213,7 +289,10 @@ async fn s9_a_member_of_a_cluster_counts_once_under_two_addresses() {
     point(&cluster, "memory-1", 0);
     cluster.server(2).stop();
 
-    let outcome = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}").connect().await;
+    let outcome = builder(&cluster, 0, &["memory-0"])
+        .key_prefix("{b}")
+        .connect()
+        .await;
 
     let error = outcome.unwrap_err().to_string();
     assert!(error.contains("no majority of the shards"), "{error}");

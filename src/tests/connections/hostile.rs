@@ -53,13 +53,23 @@ const REPLIES: &[&[u8]] = &[
 /// What a hostile server sends for each request, and whether it then closes the connection.
 fn misbehaviours() -> Vec<(Vec<u8>, bool)> {
     let half_a_vote = b"*2\r\n:1800000000000\r\n*4\r\n+vot".to_vec();
-    let errors = ERRORS.iter().map(|error| format!("-{error}\r\n").into_bytes());
-    let endless =
-        [format!("-ERR {}\r\n", "x".repeat(1 << 16)).into_bytes(), b"*1\r\n".repeat(1000)];
-    let replies = errors.chain(REPLIES.iter().map(|reply| reply.to_vec())).chain(endless);
-    let cut_short =
-        [Vec::new(), half_a_vote].into_iter().flat_map(|it| [(it.clone(), false), (it, true)]);
-    replies.map(|bytes| (bytes, false)).chain(cut_short).collect()
+    let errors = ERRORS
+        .iter()
+        .map(|error| format!("-{error}\r\n").into_bytes());
+    let endless = [
+        format!("-ERR {}\r\n", "x".repeat(1 << 16)).into_bytes(),
+        b"*1\r\n".repeat(1000),
+    ];
+    let replies = errors
+        .chain(REPLIES.iter().map(|reply| reply.to_vec()))
+        .chain(endless);
+    let cut_short = [Vec::new(), half_a_vote]
+        .into_iter()
+        .flat_map(|it| [(it.clone(), false), (it, true)]);
+    replies
+        .map(|bytes| (bytes, false))
+        .chain(cut_short)
+        .collect()
 }
 
 /// Three servers, of which the first `hostile` misbehave, and a client.
@@ -92,11 +102,20 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
         let name = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
         let ((cluster, client), began) = (beside(1, bytes, closes).await, Instant::now());
         let guard = client.lock("r", TTL).await.expect(&name);
-        let (token, mut ticket) =
-            (guard.fencing_token(), client.lock("r", TTL).enqueue().await.expect(&name));
+        let (token, mut ticket) = (
+            guard.fencing_token(),
+            client.lock("r", TTL).enqueue().await.expect(&name),
+        );
         guard.release().await.expect(&name);
-        assert!(ticket.acquire().await.expect(&name).fencing_token() > token, "{name:?}");
-        assert!(began.elapsed() < millis(10), "{name:?}: {:?}", began.elapsed());
+        assert!(
+            ticket.acquire().await.expect(&name).fencing_token() > token,
+            "{name:?}"
+        );
+        assert!(
+            began.elapsed() < millis(10),
+            "{name:?}: {:?}",
+            began.elapsed()
+        );
         assert_recovers(&cluster, &client).await;
     }
 }
@@ -107,9 +126,15 @@ async fn s1_two_hostile_nodes_of_three_never_grant_the_lock() {
         let name = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
         let (cluster, client) = beside(2, bytes, closes).await;
         assert!(client.try_lock("r", TTL).await.is_err(), "{name:?}");
-        let refused = client.lock("r", TTL).wait_timeout(secs(2)).await.expect_err(&name);
-        let is_expected =
-            matches!(refused.kind(), ErrorKind::NoQuorum { .. } | ErrorKind::TimedOut { .. });
+        let refused = client
+            .lock("r", TTL)
+            .wait_timeout(secs(2))
+            .await
+            .expect_err(&name);
+        let is_expected = matches!(
+            refused.kind(),
+            ErrorKind::NoQuorum { .. } | ErrorKind::TimedOut { .. }
+        );
         assert!(is_expected, "{name:?}: {refused}");
         assert_recovers(&cluster, &client).await;
     }
@@ -119,24 +144,41 @@ async fn s1_two_hostile_nodes_of_three_never_grant_the_lock() {
 async fn a_hung_node_does_not_pile_up_requests() {
     let cluster = servers(3).await;
     let client = connect(&cluster).await;
-    cluster.servers().for_each(|node| node.set_latency(millis(20)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_latency(millis(20)));
     cluster.server(0).pause();
     let cycles = (0..50).map(async |name| {
         for _ in 0..50 {
-            client.lock(name.to_string(), TTL).await.unwrap().release().await.unwrap();
+            client
+                .lock(name.to_string(), TTL)
+                .await
+                .unwrap()
+                .release()
+                .await
+                .unwrap();
         }
     });
     timeout(secs(4), join_all(cycles)).await.unwrap();
     let state = cluster.network.state();
-    let queued = state.connections.values().filter(|it| it.server == 0).map(|it| it.commands.len());
+    let queued = state
+        .connections
+        .values()
+        .filter(|it| it.server == 0)
+        .map(|it| it.commands.len());
     let queued: Vec<_> = queued.collect();
-    assert!(queued.len() <= 4 && queued.iter().sum::<usize>() < 100, "{queued:?}");
+    assert!(
+        queued.len() <= 4 && queued.iter().sum::<usize>() < 100,
+        "{queued:?}"
+    );
 }
 
 /// The error that a client reports for a server whose replies come from `reply`.
 async fn refusal(reply: fn(&[String]) -> crate::testing::resp::Response) -> String {
     let cluster = servers(1).await;
-    tap(&cluster, move |_, exchange, sent| *sent = reply(&exchange.words));
+    tap(&cluster, move |_, exchange, sent| {
+        *sent = reply(&exchange.words)
+    });
     let builder = FifoRedlock::builder()
         .memory(&cluster)
         .credentials(|_| crate::Credentials::from_password("hunter2"));
@@ -149,7 +191,9 @@ async fn a_non_redis_or_old_server_is_refused_without_showing_the_password() {
     use redis::Value::{Int, Okay, SimpleString};
     assert!(refusal(|_| Ok(Int(1))).await.contains("not a Redis server"));
     assert!(
-        refusal(|words| Ok(SimpleString(words[0].clone()))).await.contains("not a Redis server")
+        refusal(|words| Ok(SimpleString(words[0].clone())))
+            .await
+            .contains("not a Redis server")
     );
     let old = refusal(|words| match &*words[0] {
         "AUTH" => Ok(Okay),
@@ -164,6 +208,13 @@ async fn a_non_redis_or_old_server_is_refused_without_showing_the_password() {
     tap(&web, |state, exchange, _| {
         send_instead(state, exchange, b"HTTP/1.1 400 Bad Request\r\n\r\n", false)
     });
-    let refused = FifoRedlock::builder().memory(&web).connect().await.unwrap_err();
-    assert!(refused.to_string().contains("not a Redis server"), "{refused}");
+    let refused = FifoRedlock::builder()
+        .memory(&web)
+        .connect()
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("not a Redis server"),
+        "{refused}"
+    );
 }

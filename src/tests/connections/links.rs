@@ -15,7 +15,9 @@ use crate::{
 };
 
 fn reset_all(cluster: &MemoryDeployment) {
-    cluster.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
+    cluster
+        .network
+        .change(|state| state.connections.values_mut().for_each(Socket::reset));
 }
 
 #[tokio::test(start_paused = true)]
@@ -27,7 +29,11 @@ async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
     let release = tokio::spawn(guard.release());
     sleep(millis(1)).await;
     reset_all(&cluster);
-    (0..2).for_each(|node| cluster.network.change(|it| it.link(0, node).blocks_replies = false));
+    (0..2).for_each(|node| {
+        cluster
+            .network
+            .change(|it| it.link(0, node).blocks_replies = false)
+    });
     let outcome = release.await.unwrap();
     assert!(!outcome.is_err_and(|error| matches!(error.kind(), ErrorKind::Lost(_))));
 }
@@ -36,7 +42,9 @@ async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
 async fn l1_l6_a_client_connects_again_over_a_link_near_the_timeout() {
     let cluster = servers(3).await;
     let guard = connect(&cluster).await.lock("r", TTL).await.unwrap();
-    cluster.servers().for_each(|node| node.set_latency(millis(480)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_latency(millis(480)));
     reset_all(&cluster);
     sleep(2 * TTL).await;
     assert!(guard.is_held());
@@ -48,9 +56,20 @@ async fn l1_a_client_replaces_connections_that_a_firewall_has_forgotten() {
     let cluster = servers(3).await;
     let client = connect(&cluster).await;
     let forget = |connection: &mut Socket| connection.last_reply = std::time::Duration::MAX;
-    cluster.network.state().connections.values_mut().for_each(forget);
+    cluster
+        .network
+        .state()
+        .connections
+        .values_mut()
+        .for_each(forget);
     // This allows three seconds, and the time for earlier waiters to return (F2).
-    drop(client.lock("r", TTL).wait_timeout(millis(4500)).await.unwrap());
+    drop(
+        client
+            .lock("r", TTL)
+            .wait_timeout(millis(4500))
+            .await
+            .unwrap(),
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,31 +93,46 @@ async fn a_connection_that_ends_within_a_reply_is_not_taken_for_a_wrong_server()
                 send_instead(state, exchange, &bytes[..bytes.len() / 2], true);
             }
         });
-        FifoRedlock::builder().memory(&cluster).connect().await.expect(command);
+        FifoRedlock::builder()
+            .memory(&cluster)
+            .connect()
+            .await
+            .expect(command);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_late_or_missing_reply_to_a_subscription_does_not_make_a_node_polled() {
-    for (command, delay) in
-        [("SUBSCRIBE", millis(750)), ("SUBSCRIBE", secs(60)), ("HELLO", secs(60))]
-    {
+    for (command, delay) in [
+        ("SUBSCRIBE", millis(750)),
+        ("SUBSCRIBE", secs(60)),
+        ("HELLO", secs(60)),
+    ] {
         let (cluster, mut is_first) = (servers(1).await, true);
         tap(&cluster, move |state, exchange, _| {
             if exchange.words[0] == command && std::mem::take(&mut is_first) {
                 let until = state.fleet.now() + delay;
-                state.connections.get_mut(&exchange.connection).unwrap().last_reply = until;
+                state
+                    .connections
+                    .get_mut(&exchange.connection)
+                    .unwrap()
+                    .last_reply = until;
             }
         });
-        assert!(!connect(&cluster).await.health().nodes()[0].is_polled(), "{command}, {delay:?}");
+        assert!(
+            !connect(&cluster).await.health().nodes()[0].is_polled(),
+            "{command}, {delay:?}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_timed_out() {
     let (cluster, hour) = (servers(1).await, secs(3600));
-    let builder =
-        FifoRedlock::builder().memory(&cluster).fifo_ephemeral_ttl(hour).fifo_retry_delay(hour);
+    let builder = FifoRedlock::builder()
+        .memory(&cluster)
+        .fifo_ephemeral_ttl(hour)
+        .fifo_retry_delay(hour);
     let client = builder.connect().await.unwrap();
     let guard = client.lock("r", hour).await.unwrap();
     let mut next = client.lock("r", hour).enqueue().await.unwrap();
@@ -131,7 +165,10 @@ async fn c1_a_client_leaves_no_task_and_no_connection_although_a_node_never_repl
     let guard = client.lock("r", TTL).await.unwrap();
     let lost = guard.lost();
     guard.release().await.unwrap();
-    timeout(millis(1), client.shutdown(TTL)).await.expect("nothing is owed to that node").unwrap();
+    timeout(millis(1), client.shutdown(TTL))
+        .await
+        .expect("nothing is owed to that node")
+        .unwrap();
     drop(client);
     cluster.server(2).resume();
     sleep(secs(1)).await;
@@ -146,8 +183,11 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
     let recorded = recorder::Recorded(metrics.clone());
     let _recording = metrics::set_default_local_recorder(&recorded);
     let up = || {
-        [0, 1, 2]
-            .map(|it| metrics.sum(&format!("node_connections{{node=redis://memory-{it}:6379/0}}")))
+        [0, 1, 2].map(|it| {
+            metrics.sum(&format!(
+                "node_connections{{node=redis://memory-{it}:6379/0}}"
+            ))
+        })
     };
     cluster.server(2).stop();
     let client = connect(&cluster).await;
@@ -157,7 +197,12 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
     sleep(secs(2)).await;
     assert_eq!(up(), [0.0; 3]);
     let warnings = told(&listener, "node not reachable");
-    assert!(warnings.len() == 3 && warnings.iter().all(|it| it.get("cause").contains("refused")));
+    assert!(
+        warnings.len() == 3
+            && warnings
+                .iter()
+                .all(|it| it.get("cause").contains("refused"))
+    );
     let refused = client.try_lock("r", TTL).await.unwrap_err();
     let message = refused.to_string();
     assert_eq!(message.matches("redis://memory-").count(), 3, "{message}");
@@ -170,5 +215,11 @@ async fn l1_a_client_recovers_if_its_calls_are_too_short_to_reload_the_scripts()
     let client = connect(&cluster).await;
     cluster.server(0).set_latency(millis(100));
     cluster.network.state().fleet.servers[0].scripts.clear();
-    drop(client.lock("r", millis(500)).wait_timeout(secs(5)).await.unwrap());
+    drop(
+        client
+            .lock("r", millis(500))
+            .wait_timeout(secs(5))
+            .await
+            .unwrap(),
+    );
 }

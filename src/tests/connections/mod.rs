@@ -55,7 +55,11 @@ fn builder(cluster: &MemoryDeployment, host: usize, names: &[&str]) -> Builder {
 }
 
 async fn connect(cluster: &MemoryDeployment) -> FifoRedlock {
-    FifoRedlock::builder().memory(cluster).connect().await.unwrap()
+    FifoRedlock::builder()
+        .memory(cluster)
+        .connect()
+        .await
+        .unwrap()
 }
 
 /// Lets `change` alter each reply, as a proxy could.
@@ -86,5 +90,11 @@ fn is_request(exchange: &Exchange) -> bool {
 
 /// How many connections a server has.
 fn connections(cluster: &MemoryDeployment, server: usize) -> usize {
-    cluster.network.state().connections.values().filter(|it| it.server == server).count()
+    cluster
+        .network
+        .state()
+        .connections
+        .values()
+        .filter(|it| it.server == server)
+        .count()
 }

@@ -27,7 +27,11 @@ fn reconnect(cluster: &MemoryDeployment, node: usize) {
         let server = &mut state.fleet.servers[node];
         let was_paused =
             std::mem::replace(&mut server.condition, Condition::Running) == Condition::Paused;
-        for connection in state.connections.values_mut().filter(|it| it.server == node) {
+        for connection in state
+            .connections
+            .values_mut()
+            .filter(|it| it.server == node)
+        {
             connection
                 .commands
                 .iter_mut()
@@ -41,7 +45,10 @@ fn reconnect(cluster: &MemoryDeployment, node: usize) {
 /// Runs the commands that were stuck on the way to node 0.
 fn carry_out(cluster: &MemoryDeployment) {
     cluster.network.change(|state| {
-        let commands = state.connections.values_mut().flat_map(|it| &mut it.commands);
+        let commands = state
+            .connections
+            .values_mut()
+            .flat_map(|it| &mut it.commands);
         commands.for_each(|(at, _)| *at = Duration::ZERO);
     });
     cluster.network.serve(0);
@@ -67,7 +74,10 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     sleep(QUIET / 5).await;
     assert!(!release.is_finished(), "the repair is still under way");
     carry_out(&cluster);
-    assert!(cluster.server(0).command(&["GET", "r"]).unwrap().is_some(), "it was a repair");
+    assert!(
+        cluster.server(0).command(&["GET", "r"]).unwrap().is_some(),
+        "it was a repair"
+    );
     release.await.unwrap().unwrap();
     assert_eq!(cluster.server(0).command(&["GET", "r"]).unwrap(), None);
 }
@@ -95,7 +105,11 @@ async fn c3_a_node_that_may_yet_give_the_vote_has_not_confirmed() {
 #[tokio::test(start_paused = true)]
 async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
     let cluster = MemoryDeployment::new(3);
-    let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
+    let redlock = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect()
+        .await
+        .unwrap();
     let guard = redlock.lock("r", 360 * TTL).await.unwrap();
     sleep(millis(100)).await;
     let away = cluster.server(2);
@@ -105,7 +119,9 @@ async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
         sleep(millis(400)).await;
         reconnect(&cluster, 2);
     };
-    tokio::join!(redlock.shutdown(Duration::MAX), back).0.unwrap();
+    tokio::join!(redlock.shutdown(Duration::MAX), back)
+        .0
+        .unwrap();
     assert_eq!(away.command(&["GET", "r"]).unwrap(), None);
 }
 
@@ -118,7 +134,9 @@ async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
         let cluster = MemoryDeployment::new(3);
         let connect = || FifoRedlock::builder().memory(&cluster).connect();
         let (one, two) = (connect().await.unwrap(), connect().await.unwrap());
-        cluster.servers().for_each(|node| node.set_latency(millis(400)));
+        cluster
+            .servers()
+            .for_each(|node| node.set_latency(millis(400)));
         let mut first = Box::pin(one.lock("r", ttl).into_future());
         assert!((&mut first).now_or_never().is_none());
         sleep(millis(replaced)).await;
@@ -144,7 +162,9 @@ async fn c4_a_waiter_that_is_polled_again_is_served_although_its_release_was_los
         let builder = FifoRedlock::builder().memory(&cluster);
         let redlock = builder.node_timeout(millis(node_timeout)).connect().await;
         let mut first = Box::pin(redlock.unwrap().lock("r", TTL).into_future());
-        cluster.servers().for_each(|node| node.set_latency(millis(2)));
+        cluster
+            .servers()
+            .for_each(|node| node.set_latency(millis(2)));
         assert!((&mut first).now_or_never().is_none());
         sleep(millis(4990)).await;
         cluster.servers().for_each(|node| node.pause());
@@ -169,7 +189,9 @@ async fn split(node_timeout: u64, after: u64) -> Duration {
     let cluster = MemoryDeployment::new(3);
     cluster.server(2).stop();
     let client = || {
-        let builder = FifoRedlock::builder().memory(&cluster).fifo_retry_count(None);
+        let builder = FifoRedlock::builder()
+            .memory(&cluster)
+            .fifo_retry_count(None);
         let builder = builder.retry_count(20).retry_delay(millis(1));
         builder.node_timeout(millis(node_timeout)).connect()
     };
@@ -181,7 +203,9 @@ async fn split(node_timeout: u64, after: u64) -> Duration {
     let second = tokio::spawn(two.lock("r", TTL).into_future());
     let first_round = node_timeout.min(3333);
     sleep(millis(first_round - 20)).await;
-    cluster.servers().for_each(|node| node.set_latency(millis(20)));
+    cluster
+        .servers()
+        .for_each(|node| node.set_latency(millis(20)));
     sleep(millis(after)).await;
     cluster.server(0).pause();
     sleep(millis(15)).await;
@@ -209,7 +233,10 @@ async fn l3_a_split_vote_is_resolved_soon_although_a_give_back_went_astray() {
 #[tokio::test(start_paused = true)]
 async fn l4_a_hung_node_does_not_delay_leave_or_release() {
     let cluster = MemoryDeployment::new(3);
-    cluster.server(1).command(&["SET", "r", "somebody", "PX", "60000"]).unwrap();
+    cluster
+        .server(1)
+        .command(&["SET", "r", "somebody", "PX", "60000"])
+        .unwrap();
     let redlock = FifoRedlock::builder().memory(&cluster).connect().await;
     let redlock = redlock.unwrap();
     let guard = redlock.lock("r", TTL).await.unwrap();
@@ -230,7 +257,9 @@ async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
     for ahead in [70, 300, 3600] {
         for idle in [1, 30, 59, 61, 65, 100, 200, 3700] {
             let cluster = MemoryDeployment::new(3);
-            cluster.server(2).set_clock_forward(std::time::Duration::from_secs(ahead));
+            cluster
+                .server(2)
+                .set_clock_forward(std::time::Duration::from_secs(ahead));
             sleep(Duration::from_secs(100)).await;
             let builder = crate::FifoRedlock::builder().memory(&cluster);
             let redlock = builder.connect().await.unwrap();
@@ -243,7 +272,10 @@ async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
             sleep(Duration::from_secs(idle)).await;
             cluster.server(1).stop();
             let guard = redlock.lock("r", ttl).await.unwrap();
-            assert!(guard.fencing_token() > first, "{ahead} s ahead, idle for {idle} s");
+            assert!(
+                guard.fencing_token() > first,
+                "{ahead} s ahead, idle for {idle} s"
+            );
         }
     }
 }

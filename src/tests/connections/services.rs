@@ -49,7 +49,11 @@ async fn imitate(service: Service) -> (MemoryDeployment, Builder) {
             }
             (Service::AtMaxClients, _) => "ERR max number of clients reached",
             (Service::Twemproxy, None) => {
-                return state.connections.get_mut(&exchange.connection).unwrap().reset();
+                return state
+                    .connections
+                    .get_mut(&exchange.connection)
+                    .unwrap()
+                    .reset();
             }
             (Service::Hides(field), None) => {
                 if let Ok(Value::BulkString(info)) = reply {
@@ -66,33 +70,59 @@ async fn imitate(service: Service) -> (MemoryDeployment, Builder) {
 }
 
 fn close_connections(cluster: &MemoryDeployment) {
-    cluster.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
+    cluster
+        .network
+        .change(|state| state.connections.values_mut().for_each(Socket::reset));
 }
 
 #[tokio::test(start_paused = true)]
 async fn connect_says_why_a_service_cannot_be_used_and_what_to_do() {
     for (service, says) in [
-        (Service::Sharded, "key_prefix with a hash tag, such as \"{locks}\""),
-        (Service::ScriptsMayNotCall("TIME"), "does not let scripts call `time`"),
-        (Service::ScriptsMayNotCall("ZRANK"), "does not let scripts call `zrank`"),
+        (
+            Service::Sharded,
+            "key_prefix with a hash tag, such as \"{locks}\"",
+        ),
+        (
+            Service::ScriptsMayNotCall("TIME"),
+            "does not let scripts call `time`",
+        ),
+        (
+            Service::ScriptsMayNotCall("ZRANK"),
+            "does not let scripts call `zrank`",
+        ),
         (Service::AtMaxClients, "too many clients (raise maxclients)"),
         (Service::Twemproxy, "lacks INFO (twemproxy)"),
     ] {
-        let error = imitate(service).await.1.connect().await.unwrap_err().to_string();
+        let error = imitate(service)
+            .await
+            .1
+            .connect()
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(says), "{service:?}: {error}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn l6_many_leases_are_renewed_and_listed_on_the_services_that_work() {
-    for service in [Service::Sharded, Service::ScriptsNeedKeys, Service::Hides("uptime")] {
+    for service in [
+        Service::Sharded,
+        Service::ScriptsNeedKeys,
+        Service::Hides("uptime"),
+    ] {
         let (_cluster, builder) = imitate(service).await;
         let redlock = builder.key_prefix("{locks}").connect().await.unwrap();
-        let guards =
-            try_join_all((0..30).map(|name| redlock.lock(name.to_string(), TTL))).await.unwrap();
+        let guards = try_join_all((0..30).map(|name| redlock.lock(name.to_string(), TTL)))
+            .await
+            .unwrap();
         sleep(2 * GRACE).await;
         assert!(guards.iter().all(|guard| guard.is_held()), "{service:?}");
-        assert_eq!(redlock.admin().list().await.unwrap().len(), 30, "{service:?}");
+        assert_eq!(
+            redlock.admin().list().await.unwrap().len(),
+            30,
+            "{service:?}"
+        );
     }
 }
 
@@ -100,8 +130,10 @@ async fn l6_many_leases_are_renewed_and_listed_on_the_services_that_work() {
 async fn a_service_that_hides_its_uptime_makes_a_new_client_wait_only_on_request() {
     let (cluster, _) = imitate(Service::Hides("uptime")).await;
     let remote = || builder(&cluster, 0, &["memory-0"]);
-    let (usual, cautious) =
-        tokio::join!(remote().connect(), remote().wait_after_cold_start(true).connect());
+    let (usual, cautious) = tokio::join!(
+        remote().connect(),
+        remote().wait_after_cold_start(true).connect()
+    );
     let guard = usual.unwrap().try_lock("r", TTL).await.unwrap().unwrap();
     assert!(!cautious.unwrap().health().is_ready());
     cluster.network.state().link(0, 0).blocks_connecting = true;
@@ -113,7 +145,12 @@ async fn a_service_that_hides_its_uptime_makes_a_new_client_wait_only_on_request
 async fn s9_a_service_that_hides_what_a_failover_changes_is_reported() {
     for field in ["run_id", "master_replid"] {
         let (listener, _listening) = Listener::listen();
-        let _redlock = imitate(Service::Hides(field)).await.1.connect().await.unwrap();
+        let _redlock = imitate(Service::Hides(field))
+            .await
+            .1
+            .connect()
+            .await
+            .unwrap();
         listener.only("failovers are not covered");
     }
 }
@@ -125,7 +162,10 @@ async fn waiters_poll_if_scripts_may_not_publish_and_that_is_reported_once() {
     let redlock = builder.connect().await.unwrap();
     close_connections(&cluster);
     let guard = redlock.lock("r", TTL).await.unwrap();
-    let (mut ticket, since) = (redlock.lock("r", TTL).enqueue().await.unwrap(), Instant::now());
+    let (mut ticket, since) = (
+        redlock.lock("r", TTL).enqueue().await.unwrap(),
+        Instant::now(),
+    );
     drop(guard);
     drop(ticket.acquire().await.unwrap());
     assert!(since.elapsed() <= millis(20), "{:?}", since.elapsed());
@@ -147,13 +187,21 @@ async fn a_request_waits_for_a_password_that_is_refreshed_late() {
         assert_eq!(node, "redis://memory-0:6379/0");
         Credentials::new("user", *current.lock().unwrap())
     };
-    let redlock =
-        FifoRedlock::builder().memory(&cluster).credentials(login).connect().await.unwrap();
+    let redlock = FifoRedlock::builder()
+        .memory(&cluster)
+        .credentials(login)
+        .connect()
+        .await
+        .unwrap();
     *expected.lock().unwrap() = "second";
     close_connections(&cluster);
     let refresh = async {
         sleep(secs(5)).await;
-        assert!(redlock.health().to_string().contains("password"), "{}", redlock.health());
+        assert!(
+            redlock.health().to_string().contains("password"),
+            "{}",
+            redlock.health()
+        );
         *password.lock().unwrap() = "second";
     };
     drop(tokio::join!(redlock.lock("r", TTL), refresh).0.unwrap());
@@ -163,13 +211,24 @@ async fn a_request_waits_for_a_password_that_is_refreshed_late() {
 #[tokio::test(start_paused = true)]
 async fn a_try_reconnects_first_if_its_connection_has_just_closed() {
     let cluster = servers(1).await;
-    let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
+    let redlock = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect()
+        .await
+        .unwrap();
     cluster.server(0).set_latency(millis(10));
     for delay in 0..5 {
         sleep(GRACE).await;
         close_connections(&cluster);
         sleep(millis(delay)).await;
-        redlock.try_lock("r", TTL).await.unwrap().unwrap().release().await.unwrap();
+        redlock
+            .try_lock("r", TTL)
+            .await
+            .unwrap()
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
 }
 
@@ -190,6 +249,9 @@ async fn a_primary_that_refuses_writes_is_named_as_the_cause() {
 
         let cause = "lock `r`: the server refuses commands with NOREPLICAS (too few replicas)";
         assert!(error.to_string().starts_with(cause), "{error}");
-        assert_eq!(redlock.health().nodes()[0].problem().unwrap().code(), Some("NOREPLICAS"));
+        assert_eq!(
+            redlock.health().nodes()[0].problem().unwrap().code(),
+            Some("NOREPLICAS")
+        );
     }
 }

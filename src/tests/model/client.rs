@@ -68,7 +68,11 @@ pub(super) enum Open {
 
 impl Client {
     pub(super) fn new(servers: usize) -> Self {
-        let status = Status { session: Err(Cause::TimedOut), attempt: None, resumes: None };
+        let status = Status {
+            session: Err(Cause::TimedOut),
+            attempt: None,
+            resumes: None,
+        };
         let nodes = Nodes::new(vec![status.clone(); servers], &TIMING);
         let channel = Channel {
             status,
@@ -80,7 +84,15 @@ impl Client {
         };
         let channels = vec![channel; servers];
         let (is_running, is_paused) = (false, false);
-        Self { request: None, nodes, channels, is_running, is_paused, mishaps: 0, give_backs: 0 }
+        Self {
+            request: None,
+            nodes,
+            channels,
+            is_running,
+            is_paused,
+            mishaps: 0,
+            give_backs: 0,
+        }
     }
 
     pub(super) fn ask(&mut self, me: usize, ask: Ask, now: Time) {
@@ -119,8 +131,11 @@ impl Client {
         now: Time,
     ) {
         let channel = &mut self.channels[node];
-        channel.status =
-            Status { session: session.ok_or(Cause::Broken), attempt: Some(now), resumes: None };
+        channel.status = Status {
+            session: session.ok_or(Cause::Broken),
+            attempt: Some(now),
+            resumes: None,
+        };
         channel.session_id = session.map_or(channel.session_id, |session| session.id);
         self.update_nodes(cold);
         if session.is_some() {
@@ -129,11 +144,18 @@ impl Client {
     }
 
     pub(super) fn update_nodes(&mut self, wait_after_cold_start: bool) {
-        let status = self.channels.iter().map(|channel| channel.status.clone()).collect();
+        let status = self
+            .channels
+            .iter()
+            .map(|channel| channel.status.clone())
+            .collect();
         self.nodes.update(
             status,
             Time::ORIGIN,
-            &Timing { wait_after_cold_start: Some(wait_after_cold_start), ..TIMING },
+            &Timing {
+                wait_after_cold_start: Some(wait_after_cold_start),
+                ..TIMING
+            },
         );
     }
 
@@ -141,8 +163,14 @@ impl Client {
     pub(super) fn fail(&mut self, node: usize, error: Cause, now: Time) -> Option<Call> {
         let (open, _) = self.channels[node].open.take()?;
         self.mishaps = self.mishaps.saturating_add(1);
-        self.with(now, |request, cx| request.handle_reply(node, Err(error), cx));
-        if let Open::Sent(call) = open { Some(call) } else { None }
+        self.with(now, |request, cx| {
+            request.handle_reply(node, Err(error), cx)
+        });
+        if let Open::Sent(call) = open {
+            Some(call)
+        } else {
+            None
+        }
     }
 
     /// Polls the caller's future. Returns the token if that yields the guard.
@@ -160,12 +188,18 @@ impl Client {
 
     /// Sends what is due.
     pub(super) fn transmit(&mut self, now: Time) {
-        let Some(request) = &mut self.request else { return };
+        let Some(request) = &mut self.request else {
+            return;
+        };
         let cx = cx(&self.nodes, now);
         for (node, channel) in self.channels.iter_mut().enumerate() {
-            let Some(command) = request.poll_transmit(node, cx) else { continue };
+            let Some(command) = request.poll_transmit(node, cx) else {
+                continue;
+            };
             assert!(channel.open.is_none(), "R1: a second call to one node");
-            self.give_backs = self.give_backs.saturating_add((command.op == Op::GiveBack).into());
+            self.give_backs = self
+                .give_backs
+                .saturating_add((command.op == Op::GiveBack).into());
             let until = now.plus(command.timeout);
             let clock = self.nodes.session(node).expect("a connection").clock;
             let deadline =
@@ -180,12 +214,26 @@ impl Client {
     pub(super) fn next_moment(&self, is_try: bool, now: Time) -> Option<Time> {
         let request = self.request.as_ref().filter(|_| !self.is_paused)?;
         let cx = cx(&self.nodes, now);
-        let commands = self.nodes.indices().filter_map(|node| request.due(node, cx));
-        let timeouts = self.channels.iter().filter_map(|channel| Some(channel.open.as_ref()?.1));
+        let commands = self
+            .nodes
+            .indices()
+            .filter_map(|node| request.due(node, cx));
+        let timeouts = self
+            .channels
+            .iter()
+            .filter_map(|channel| Some(channel.open.as_ref()?.1));
         let polled = (is_try && request.waits())
             .then(|| request.clone().poll_acquire(limit(is_try), None, cx));
-        let limit = if let Some(Step::Until(limit)) = polled { Some(limit) } else { None };
-        commands.chain(timeouts).chain(request.poll_timeout(cx)).chain(limit).min()
+        let limit = if let Some(Step::Until(limit)) = polled {
+            Some(limit)
+        } else {
+            None
+        };
+        commands
+            .chain(timeouts)
+            .chain(request.poll_timeout(cx))
+            .chain(limit)
+            .min()
     }
 
     pub(super) fn is(&self, test: impl FnOnce(&Request) -> bool) -> bool {
@@ -197,16 +245,30 @@ impl Client {
     }
 }
 
-const HOLD: Hold = Hold { min_hold: std::time::Duration::ZERO, auto_extend: true, max_hold: None };
+const HOLD: Hold = Hold {
+    min_hold: std::time::Duration::ZERO,
+    auto_extend: true,
+    max_hold: None,
+};
 
 /// A try has a time limit of its own, and other requests wait forever.
 fn limit(is_try: bool) -> Limit {
     let wait = Wait::WhileMoving(is_try.then_some(Duration::ZERO));
-    Limit { wait, since: Time::ORIGIN, is_attempt: is_try, was_blocked: false }
+    Limit {
+        wait,
+        since: Time::ORIGIN,
+        is_attempt: is_try,
+        was_blocked: false,
+    }
 }
 
 fn cx(nodes: &Nodes, now: Time) -> Cx<'_> {
-    Cx { now, driver_ran: now, nodes, timing: &TIMING }
+    Cx {
+        now,
+        driver_ran: now,
+        nodes,
+        timing: &TIMING,
+    }
 }
 
 /// The uuid of a client and of its request. It derives from the client's index, so that equal

@@ -65,7 +65,11 @@ impl Model for Scenario {
         let is_calm = actions.is_empty();
         actions.extend((0..world.strays.len()).map(Action::Stray));
         if !world.is_over() || !is_calm {
-            faults.extend((0..self.nodes).map(Action::Restart).chain([Action::Pass(STEP)]));
+            faults.extend(
+                (0..self.nodes)
+                    .map(Action::Restart)
+                    .chain([Action::Pass(STEP)]),
+            );
         }
         if self.grain == Grain::Messages && world.next_moment().is_some() {
             faults.push(Action::Wait);
@@ -131,8 +135,13 @@ impl Model for Scenario {
             UncountedVote,
             ExemptIncarnation
         );
-        let sights = sights.into_iter().filter(|(sight, _)| self.shows.contains(sight));
-        promises.into_iter().chain(sights.map(|(_, property)| property)).collect()
+        let sights = sights
+            .into_iter()
+            .filter(|(sight, _)| self.shows.contains(sight));
+        promises
+            .into_iter()
+            .chain(sights.map(|(_, property)| property))
+            .collect()
     }
 }
 
@@ -174,9 +183,16 @@ pub(super) fn explore(scenario: &Scenario, states: usize) -> Findings {
 /// Walks at random from the opening to the end, repeatedly, until about `states` have been reached.
 /// With `sought`, only that promise ends the search early.
 pub(super) fn walk(scenario: &Scenario, states: usize, sought: Option<Promise>) -> Findings {
-    let names = scenario.properties().into_iter().map(|property| property.name);
-    let names: BTreeSet<_> = names.filter(|name| format!("{sought:?}").contains(name)).collect();
-    let enough = sought.map_or(HasDiscoveries::AnyFailures, |_| HasDiscoveries::AnyOf(names));
+    let names = scenario
+        .properties()
+        .into_iter()
+        .map(|property| property.name);
+    let names: BTreeSet<_> = names
+        .filter(|name| format!("{sought:?}").contains(name))
+        .collect();
+    let enough = sought.map_or(HasDiscoveries::AnyFailures, |_| {
+        HasDiscoveries::AnyOf(names)
+    });
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     // With one thread, a seed always gives the same walks.
     let checker = checker(scenario, states).threads(1).finish_when(enough);
@@ -186,15 +202,25 @@ pub(super) fn walk(scenario: &Scenario, states: usize, sought: Option<Promise>) 
 fn checker(scenario: &Scenario, states: usize) -> CheckerBuilder<Scenario> {
     let threads = available_parallelism().map_or(1, usize::from);
     let checker = scenario.clone().checker().threads(threads);
-    checker.target_state_count(states).finish_when(HasDiscoveries::AnyFailures)
+    checker
+        .target_state_count(states)
+        .finish_when(HasDiscoveries::AnyFailures)
 }
 
 fn findings(scenario: &Scenario, checker: &impl Checker<Scenario>) -> Findings {
     let mut found = checker.discoveries();
     let mut unseen = scenario.shows.to_vec();
     unseen.retain(|sight| found.remove(&*format!("{sight:?}")).is_none());
-    let broken = found.into_iter().map(|(name, path)| (name, path.into_actions())).collect();
-    Findings { states: checker.unique_state_count(), depth: checker.max_depth(), broken, unseen }
+    let broken = found
+        .into_iter()
+        .map(|(name, path)| (name, path.into_actions()))
+        .collect();
+    Findings {
+        states: checker.unique_state_count(),
+        depth: checker.max_depth(),
+        broken,
+        unseen,
+    }
 }
 
 /// Spreads the faults over a walk. A uniform choice would spend them all in its first steps.
@@ -224,7 +250,11 @@ impl Chooser<Scenario> for RareFaults {
         };
         *rng = digest(rng);
         let mut rest = *rng % actions.iter().map(weight).sum::<u64>();
-        let is_hit = |action| rest.checked_sub(weight(action)).map(|left| rest = left).is_none();
+        let is_hit = |action| {
+            rest.checked_sub(weight(action))
+                .map(|left| rest = left)
+                .is_none()
+        };
         actions.iter().position(is_hit).expect("less than the sum")
     }
 }

@@ -29,12 +29,19 @@ use self::{
 /// Searches each scenario for about `states`, and fails if a promise is broken or a sight is
 /// missing.
 fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -> Findings) {
-    let states = if std::env::var_os("DEEP").is_some() { 100 * states } else { states };
+    let states = if std::env::var_os("DEEP").is_some() {
+        100 * states
+    } else {
+        states
+    };
     let mut failures = Vec::new();
     for scenario in scenarios {
         let name = scenario.name;
         let findings = search(&scenario, states);
-        println!("{name}: {} states, depth {}", findings.states, findings.depth);
+        println!(
+            "{name}: {} states, depth {}",
+            findings.states, findings.depth
+        );
         if !findings.broken.is_empty() || !findings.unseen.is_empty() {
             failures.push(format!("{name}: {findings:?}"));
         }
@@ -54,7 +61,9 @@ fn every_promise_holds_in_any_order_of_outages() {
 
 #[test]
 fn every_promise_holds_to_the_end_of_random_walks() {
-    holds(storms(), 6_000, |scenario, states| walk(scenario, states, None));
+    holds(storms(), 6_000, |scenario, states| {
+        walk(scenario, states, None)
+    });
 }
 
 #[test]
@@ -68,15 +77,28 @@ fn each_lie_of_the_servers_breaks_a_promise() {
         (Lie::RepeatsItsCounter, Promise::RisingTokens, "writers"),
         (Lie::LetsNewcomersFirst, Promise::Order, "writers"),
         (Lie::RestampsPushes, Promise::CountedVoteStands, "writers"),
-        (Lie::HidesItsRestart, Promise::OneCount, "writers and outages"),
-        (Lie::HidesItsRestart, Promise::Exclusion, "writers and outages"),
+        (
+            Lie::HidesItsRestart,
+            Promise::OneCount,
+            "writers and outages",
+        ),
+        (
+            Lie::HidesItsRestart,
+            Promise::Exclusion,
+            "writers and outages",
+        ),
         (Lie::ListsNobody, Promise::Exclusion, "permits"),
     ] {
-        let honest = storms().into_iter().find(|it| it.name == name).expect("a scenario");
+        let honest = storms()
+            .into_iter()
+            .find(|it| it.name == name)
+            .expect("a scenario");
         let Findings { states, broken, .. } =
             walk(&Scenario { lie, ..honest }, 300_000, Some(promise));
         println!("{lie:?} breaks {promise:?} within {states} states");
-        let is_found = broken.iter().any(|(name, _)| *name == format!("{promise:?}"));
+        let is_found = broken
+            .iter()
+            .any(|(name, _)| *name == format!("{promise:?}"));
         assert!(is_found, "{lie:?} kept {promise:?} for {states} states");
     }
 }

@@ -104,15 +104,19 @@ impl World {
         }
         for (me, client) in self.clients.iter().enumerate() {
             if client.holds(now) {
-                self.record.expect(Promise::NoRevival, self.record.expired >> me & 1 == 0);
+                self.record
+                    .expect(Promise::NoRevival, self.record.expired >> me & 1 == 0);
             } else {
                 self.record.expired |= self.record.served & 1 << me;
             }
-            self.record.expect(Promise::SplitsResolve, client.give_backs < MANY);
+            self.record
+                .expect(Promise::SplitsResolve, client.give_backs < MANY);
             // A new lease may rest on a bare quorum, which one restart breaks.
             let is_lost = client.is(|request| matches!(request.ended(), Some(End::Lost(_))));
-            self.record
-                .expect(Promise::LeaseSurvives, !is_lost || client.mishaps > 1 || has_restarted);
+            self.record.expect(
+                Promise::LeaseSurvives,
+                !is_lost || client.mishaps > 1 || has_restarted,
+            );
         }
     }
 
@@ -133,7 +137,8 @@ impl World {
 
     pub(super) fn note_grant(&mut self, me: usize, token: u64) {
         self.record.served |= 1 << me;
-        self.record.expect(Promise::RisingTokens, token > self.record.least[me]);
+        self.record
+            .expect(Promise::RisingTokens, token > self.record.least[me]);
         for (other, client) in self.clients.iter().enumerate() {
             let must_exceed = match self.is_permit(me) {
                 true => client.request.is_none(),
@@ -181,7 +186,9 @@ impl World {
 
     pub(super) fn has(&self, me: usize, node: usize) -> Has {
         let request = self.clients[me].request.as_ref();
-        request.map_or(Has::Nothing, |request| self.servers[node].has(request, self.now))
+        request.map_or(Has::Nothing, |request| {
+            self.servers[node].has(request, self.now)
+        })
     }
 
     pub(super) fn shows(&self, sight: Sight) -> bool {
@@ -197,20 +204,28 @@ impl World {
             Sight::GiveBack => self.clients.iter().any(|client| client.give_backs > 0),
             Sight::StrayGiveBack => is_stray(Op::GiveBack),
             Sight::StrayRelease => is_stray(Op::Release),
-            Sight::Refusal => {
-                self.clients.iter().any(|c| c.is(|r| r.ended() == Some(End::NotFree)))
-            }
-            Sight::LostLease => {
-                self.clients.iter().any(|c| c.is(|r| matches!(r.ended(), Some(End::Lost(_)))))
-            }
+            Sight::Refusal => self
+                .clients
+                .iter()
+                .any(|c| c.is(|r| r.ended() == Some(End::NotFree))),
+            Sight::LostLease => self
+                .clients
+                .iter()
+                .any(|c| c.is(|r| matches!(r.ended(), Some(End::Lost(_))))),
             Sight::StalePush => any_channel(&|_, client, node| {
                 let channel = &client.channels[node];
-                channel.pushes.iter().any(|push| push.expiry > 0 && push.expiry != channel.expiry)
+                channel
+                    .pushes
+                    .iter()
+                    .any(|push| push.expiry > 0 && push.expiry != channel.expiry)
             }),
             Sight::OvertakingPush => any_channel(&|_, client, node| {
                 let channel = &client.channels[node];
                 matches!(channel.open, Some((Open::Answered(_), _)))
-                    && channel.pushes.iter().any(|push| push.expiry == channel.expiry)
+                    && channel
+                        .pushes
+                        .iter()
+                        .any(|push| push.expiry == channel.expiry)
             }),
             Sight::ForgottenVote => {
                 any_channel(&|me, _, node| self.counts(me, node) && self.has(me, node) != Has::Vote)

@@ -33,14 +33,29 @@ pub(super) struct Ask {
     pub(super) is_try: bool,
 }
 
-pub(super) const WRITE: Ask = Ask { kind: Kind::Exclusive, is_try: false };
-const READ: Ask = Ask { kind: Kind::Shared, is_try: false };
-const TRY: Ask = Ask { kind: Kind::Exclusive, is_try: true };
-const TRY_READ: Ask = Ask { kind: Kind::Shared, is_try: true };
+pub(super) const WRITE: Ask = Ask {
+    kind: Kind::Exclusive,
+    is_try: false,
+};
+const READ: Ask = Ask {
+    kind: Kind::Shared,
+    is_try: false,
+};
+const TRY: Ask = Ask {
+    kind: Kind::Exclusive,
+    is_try: true,
+};
+const TRY_READ: Ask = Ask {
+    kind: Kind::Shared,
+    is_try: true,
+};
 pub(super) const ONE_OF_TWO: Ask = permits(1, 2, false);
 
 const fn permits(weight: u32, limit: u32, is_try: bool) -> Ask {
-    Ask { kind: Kind::Permit { weight, limit }, is_try }
+    Ask {
+        kind: Kind::Permit { weight, limit },
+        is_try,
+    }
 }
 
 /// How often each of these [`Action`]s may still happen.
@@ -201,8 +216,11 @@ pub(super) fn orders() -> Vec<Scenario> {
 
 /// Every order of the faults, with long steps of time between them.
 pub(super) fn outages() -> Vec<Scenario> {
-    const BASE: Scenario =
-        Scenario { grain: Grain::Faults, budget: Budget { steps: 4, ..NONE }, ..PLAIN };
+    const BASE: Scenario = Scenario {
+        grain: Grain::Faults,
+        budget: Budget { steps: 4, ..NONE },
+        ..PLAIN
+    };
     table! { BASE;
         "R5: a restart that a newcomer has missed" { restarts: 1, cuts: 1 }
             opening: BARE, newcomer: Some(1), shows: &[UncountedVote, AllServed];
@@ -224,13 +242,30 @@ pub(super) fn outages() -> Vec<Scenario> {
 pub(super) fn storms() -> Vec<Scenario> {
     const BASE: Scenario = Scenario {
         asks: &[WRITE; 3],
-        budget: Budget { leavers: 1, slow: 4, repeats: 2, breaks: 2, delays: 3, waits: 20, ..NONE },
+        budget: Budget {
+            leavers: 1,
+            slow: 4,
+            repeats: 2,
+            breaks: 2,
+            delays: 3,
+            waits: 20,
+            ..NONE
+        },
         shows: &[AllServed],
         ..PLAIN
     };
-    const MIXED: &[Ask] =
-        &[permits(1, 3, false), permits(2, 3, false), permits(2, 3, true), permits(3, 3, false)];
-    const LIMITS: &[Ask] = &[permits(1, 1, false), ONE_OF_TWO, permits(2, 3, false), ONE_OF_TWO];
+    const MIXED: &[Ask] = &[
+        permits(1, 3, false),
+        permits(2, 3, false),
+        permits(2, 3, true),
+        permits(3, 3, false),
+    ];
+    const LIMITS: &[Ask] = &[
+        permits(1, 1, false),
+        ONE_OF_TWO,
+        permits(2, 3, false),
+        ONE_OF_TWO,
+    ];
     table! { BASE;
         "writers" {} shows: &[AllServed, StrayGiveBack, StrayRelease, StalePush, OvertakingPush];
         "writers and outages" { restarts: 2, cuts: 2, jams: 2, pauses: 1, steps: 6 }

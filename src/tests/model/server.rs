@@ -85,12 +85,22 @@ thread_local! {
 impl Server {
     pub(super) fn new(started: Time, clock: (u64, u64), keeps_backup: bool) -> Self {
         let (store, backup) = (Shared::default(), keeps_backup.then(Shared::default));
-        Self { store, backup, restarts: 0, deployed: started, started, clock }
+        Self {
+            store,
+            backup,
+            restarts: 0,
+            deployed: started,
+            started,
+            clock,
+        }
     }
 
     pub(super) fn clock(&self, now: Time) -> NodeClock {
         let elapsed = now.since(Time::ORIGIN).as_micros() as u64;
-        NodeClock { micros: self.clock.0 + elapsed * self.clock.1 / 1000, at: now }
+        NodeClock {
+            micros: self.clock.0 + elapsed * self.clock.1 / 1000,
+            at: now,
+        }
     }
 
     pub(super) fn millis(&self, now: Time) -> u64 {
@@ -99,7 +109,11 @@ impl Server {
 
     /// The result of a handshake.
     pub(super) fn session(&self, session_id: u64, now: Time, lie: Lie) -> SessionInfo {
-        let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
+        let start = if lie == Lie::HidesItsRestart {
+            self.deployed
+        } else {
+            self.started
+        };
         let incarnation = Incarnation {
             id: self.restarts + 1,
             earliest_start: start,
@@ -160,7 +174,10 @@ impl Server {
 }
 
 fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> Outcome {
-    let Call { mut command, mut deadline } = call;
+    let Call {
+        mut command,
+        mut deadline,
+    } = call;
     match (lie, command.op) {
         (Lie::KeepsWhatIsReleased, Op::Release) => {
             return (Ok(Reply::Released { found: true }), Vec::new());
@@ -173,22 +190,35 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
         _ => {}
     }
     let listens = |client: &usize| listeners >> client & 1 == 1;
-    let subscribers =
-        |channel: &str| (0..8).filter(listens).filter(|it| channel_of(*it) == channel).count();
+    let subscribers = |channel: &str| {
+        (0..8)
+            .filter(listens)
+            .filter(|it| channel_of(*it) == channel)
+            .count()
+    };
     let batch = Invocation::batch(slice::from_ref(&command), deadline, 3, "");
     let (reply, messages) = invoke(&batch, store, micros, subscribers);
 
     let (_, answers) = codec::envelope(reply).expect("a clock and answers");
-    let reply = codec::replies(&answers).pop().map(|reply| reply.expect("no command fails"));
+    let reply = codec::replies(&answers)
+        .pop()
+        .map(|reply| reply.expect("no command fails"));
     let mut reply = reply.ok_or(Cause::Late);
-    let pushes = messages.iter().map(|message| codec::push(&message.payload).expect("a push"));
+    let pushes = messages
+        .iter()
+        .map(|message| codec::push(&message.payload).expect("a push"));
     let mut pushes: Vec<Push> = pushes.filter(|_| lie != Lie::TellsNobody).collect();
     if lie == Lie::RepeatsItsCounter {
         pushes.iter_mut().for_each(|push| push.counter = 1 << 52);
     }
     match (lie, &mut reply) {
         (Lie::RepeatsItsCounter, Ok(Reply::Voted { counter, .. })) => *counter = 1 << 52,
-        (Lie::ListsNobody, Ok(Reply::Voted { owners: Some(list), .. })) => *list = List::default(),
+        (
+            Lie::ListsNobody,
+            Ok(Reply::Voted {
+                owners: Some(list), ..
+            }),
+        ) => *list = List::default(),
         _ => {}
     }
     (reply, pushes)

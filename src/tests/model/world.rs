@@ -78,12 +78,19 @@ impl World {
     pub(super) fn new(scenario: &Scenario) -> Self {
         const CLOCK: u64 = 1_700_000_000_000_000;
         // The most that the protocol allows: half a grace of skew, and one percent of drift.
-        const SKEWED: [(u64, u64); 3] =
-            [(CLOCK + 300_000, 1009), (CLOCK, 1000), (CLOCK + 80_000, 992)];
+        const SKEWED: [(u64, u64); 3] = [
+            (CLOCK + 300_000, 1009),
+            (CLOCK, 1000),
+            (CLOCK + 80_000, 992),
+        ];
         let now = Time::ORIGIN.plus(Duration::from_secs(10));
         let started = if scenario.is_new { now } else { Time::ORIGIN };
         let server = |node: usize| {
-            let clock = if scenario.is_skewed { SKEWED[node % 3] } else { (CLOCK, 1000) };
+            let clock = if scenario.is_skewed {
+                SKEWED[node % 3]
+            } else {
+                (CLOCK, 1000)
+            };
             Shared::new(Server::new(started, clock, scenario.has_backups))
         };
         let mut world = Self {
@@ -138,8 +145,9 @@ impl World {
                 if self.scenario.lie == Lie::RestampsPushes && push.expiry > 0 {
                     push.expiry = channel.expiry;
                 }
-                self.clients[me]
-                    .with(now, |request, cx| request.handle_push(node, session_id, push, cx));
+                self.clients[me].with(now, |request, cx| {
+                    request.handle_push(node, session_id, push, cx)
+                });
                 self.go_on(me);
             }
             Action::Stray(nth) => {
@@ -196,7 +204,11 @@ impl World {
         if !client.is_running {
             return;
         }
-        self.strays.extend(client.fail(node, Cause::Broken, now).map(|call| (node, call)));
+        self.strays.extend(
+            client
+                .fail(node, Cause::Broken, now)
+                .map(|call| (node, call)),
+        );
         let channel = &mut client.channels[node];
         channel.pushes.clear();
         let session = self.servers[node].session(channel.session_id + 1, now, self.scenario.lie);
@@ -215,10 +227,18 @@ impl World {
 
     fn execute(&mut self, node: usize, call: &Call) -> Open {
         let listens = |me: &usize| self.clients[*me].channels[node].status.session.is_ok();
-        let listeners = (0..self.clients.len()).filter(listens).map(|me| 1 << me).sum();
+        let listeners = (0..self.clients.len())
+            .filter(listens)
+            .map(|me| 1 << me)
+            .sum();
         let (reply, pushes) = self.servers[node].run(call, self.now, listeners, self.scenario.lie);
-        for push in pushes.into_iter().filter(|push| listeners >> addressee(push) & 1 == 1) {
-            self.clients[addressee(&push)].channels[node].pushes.push(push);
+        for push in pushes
+            .into_iter()
+            .filter(|push| listeners >> addressee(push) & 1 == 1)
+        {
+            self.clients[addressee(&push)].channels[node]
+                .pushes
+                .push(push);
         }
         Open::Answered(reply)
     }
@@ -229,7 +249,9 @@ impl World {
             (client.channels[node].open.clone(), client.is_paused)
         {
             client.channels[node].open = None;
-            client.with(self.now, |request, cx| request.handle_reply(node, reply, cx));
+            client.with(self.now, |request, cx| {
+                request.handle_reply(node, reply, cx)
+            });
             self.go_on(me);
         }
     }
@@ -253,7 +275,9 @@ impl World {
 
     pub(super) fn next_moment(&self) -> Option<Time> {
         let clients = self.clients.iter().zip(self.scenario.asks);
-        clients.filter_map(|(client, ask)| client.next_moment(ask.is_try, self.now)).min()
+        clients
+            .filter_map(|(client, ask)| client.next_moment(ask.is_try, self.now))
+            .min()
     }
 
     fn advance_to(&mut self, time: Time) {
@@ -274,7 +298,10 @@ impl World {
             for node in 0..self.servers.len() {
                 let channel = &client.channels[node];
                 if !client.is_paused
-                    && channel.open.as_ref().is_some_and(|(_, until)| *until <= now)
+                    && channel
+                        .open
+                        .as_ref()
+                        .is_some_and(|(_, until)| *until <= now)
                 {
                     let stray = client.fail(node, Cause::TimedOut, now);
                     self.strays.extend(stray.map(|call| (node, call)));
@@ -292,20 +319,31 @@ impl World {
 
     /// The arrivals that are possible without a fault.
     pub(super) fn arrivals(&self) -> impl Iterator<Item = Action> {
-        let clients = self.clients.iter().enumerate().filter(|(_, client)| client.is_running);
+        let clients = self
+            .clients
+            .iter()
+            .enumerate()
+            .filter(|(_, client)| client.is_running);
         clients.flat_map(|(me, client)| {
-            client.channels.iter().enumerate().flat_map(move |(node, channel)| {
-                let (flows, hears) =
-                    (channel.fault.is_none(), channel.fault.is_none() && !client.is_paused);
-                let call = match channel.open {
-                    None if channel.status.attempt.is_none() => Some(Action::Dial(me, node)),
-                    Some((Open::Sent(_), _)) if flows => Some(Action::Deliver(me, node)),
-                    Some((Open::Answered(_), _)) if hears => Some(Action::Hear(me, node)),
-                    _ => None,
-                };
-                let pushes = 0..if hears { channel.pushes.len() } else { 0 };
-                call.into_iter().chain(pushes.map(move |nth| Action::Push(me, node, nth)))
-            })
+            client
+                .channels
+                .iter()
+                .enumerate()
+                .flat_map(move |(node, channel)| {
+                    let (flows, hears) = (
+                        channel.fault.is_none(),
+                        channel.fault.is_none() && !client.is_paused,
+                    );
+                    let call = match channel.open {
+                        None if channel.status.attempt.is_none() => Some(Action::Dial(me, node)),
+                        Some((Open::Sent(_), _)) if flows => Some(Action::Deliver(me, node)),
+                        Some((Open::Answered(_), _)) if hears => Some(Action::Hear(me, node)),
+                        _ => None,
+                    };
+                    let pushes = 0..if hears { channel.pushes.len() } else { 0 };
+                    call.into_iter()
+                        .chain(pushes.map(move |nth| Action::Push(me, node, nth)))
+                })
         })
     }
 
@@ -334,8 +372,14 @@ impl World {
         let end = self.now.plus(3 * TTL);
         while !self.is_over() && self.now < end && !self.record.has_broken_any() {
             self.settle();
-            self.scenario.lazy.inspect(|me| self.apply(Action::Poll(*me)));
-            match self.clients.iter().position(|client| client.holds(self.now)) {
+            self.scenario
+                .lazy
+                .inspect(|me| self.apply(Action::Poll(*me)));
+            match self
+                .clients
+                .iter()
+                .position(|client| client.holds(self.now))
+            {
                 Some(holder) => self.apply(Action::Release(holder)),
                 None if self.arrivals().next().is_some() || self.is_over() => {}
                 None => {
@@ -349,17 +393,27 @@ impl World {
 
     /// Whether every request that was made has ended, and has nothing left to do.
     pub(super) fn is_over(&self) -> bool {
-        self.clients.iter().all(|client| !client.is(|request| !request.is_finished(self.now)))
+        self.clients
+            .iter()
+            .all(|client| !client.is(|request| !request.is_finished(self.now)))
     }
 
     /// The clients that have a valid guard.
     pub(super) fn holders(&self) -> Vec<usize> {
-        (0..self.clients.len()).filter(|me| self.clients[*me].holds(self.now)).collect()
+        (0..self.clients.len())
+            .filter(|me| self.clients[*me].holds(self.now))
+            .collect()
     }
 }
 
 impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: holders {:?}, {:?}", self.now, self.holders(), self.record)
+        write!(
+            f,
+            "{:?}: holders {:?}, {:?}",
+            self.now,
+            self.holders(),
+            self.record
+        )
     }
 }

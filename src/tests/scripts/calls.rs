@@ -16,10 +16,19 @@ use crate::{
 fn s4_a_call_does_nothing_after_its_deadline() {
     let mut subject = Subject::new();
     subject.play("enqueue a => voted");
-    let steps = ["release a", "give back a #1", "enqueue b", "repair c", "confirm a ttl=60"];
+    let steps = [
+        "release a",
+        "give back a #1",
+        "enqueue b",
+        "repair c",
+        "confirm a ttl=60",
+    ];
     let commands = steps.map(|step| subject.command(step));
     let past = subject.micros() / 1000 - 1;
-    assert_eq!(subject.call(&Invocation::batch(&commands, past, 3, "")).1, []);
+    assert_eq!(
+        subject.call(&Invocation::batch(&commands, past, 3, "")).1,
+        []
+    );
     subject.play("state => a:10 |");
 }
 
@@ -27,16 +36,31 @@ fn s4_a_call_does_nothing_after_its_deadline() {
 fn a_batch_mixes_commands_and_one_that_fails_spares_the_rest() {
     let mut subject = Subject::new();
     subject.play("redis RPUSH s x\n redis RPUSH {t}:redlock-fifo:seq x");
-    let steps = ["enqueue a", "enqueue a name=s", "enqueue a name=t", "release a", "confirm a"];
+    let steps = [
+        "enqueue a",
+        "enqueue a name=s",
+        "enqueue a name=t",
+        "release a",
+        "confirm a",
+    ];
     let commands = steps.map(|step| subject.command(step));
     let replies = codec::replies(&subject.batch(&commands));
     assert!(matches!(replies[0], Ok(Reply::Voted { .. })));
     let error = || Err(Cause::NotALock);
     assert_eq!(
         replies[1..],
-        [error(), error(), Ok(Reply::Released { found: true }), Ok(Reply::Gone)]
+        [
+            error(),
+            error(),
+            Ok(Reply::Released { found: true }),
+            Ok(Reply::Gone)
+        ]
     );
-    assert_eq!(subject.server.number(&["EXISTS", "t"]), 0, "a command that fails leaves no vote");
+    assert_eq!(
+        subject.server.number(&["EXISTS", "t"]),
+        0,
+        "a command that fails leaves no vote"
+    );
 }
 
 #[test]
@@ -67,12 +91,17 @@ fn the_usual_steps_run_few_commands() {
         ("release b", 4),
     ] {
         // With a hint, whether the counter is written does not depend on the clock.
-        let command = Command { hint: 1 << 52, ..subject.command(step) };
+        let command = Command {
+            hint: 1 << 52,
+            ..subject.command(step)
+        };
         subject.server.command(&["CONFIG", "RESETSTAT"]);
         subject.run(command);
         let mut calls = subject.server.commandstats();
         calls.retain(|name, _| {
-            !["evalsha", "info", "client", "config"].iter().any(|it| name.starts_with(it))
+            !["evalsha", "info", "client", "config"]
+                .iter()
+                .any(|it| name.starts_with(it))
         });
         assert!(calls.values().sum::<u64>() <= most, "{step}: {calls:?}");
     }
@@ -96,12 +125,17 @@ fn a_report_has_the_first_thousand_waiters() {
 #[test]
 fn a_foreign_value_is_cut_short() {
     let (mut subject, lock) = (Subject::new(), resource_of(&id("a"), "r"));
-    subject.server.command(&["SET", "r", &"x".repeat(2 << 20), "PX", "600000"]);
+    subject
+        .server
+        .command(&["SET", "r", &"x".repeat(2 << 20), "PX", "600000"]);
     subject.play(&format!("try a => refused for 10 [{}]", "x".repeat(64)));
     let (value, left) = subject.inspect(&lock).owner.expect("held");
     assert!(value == "x".repeat(1024) && left > Duration::from_secs(500));
     subject.server.command(&["PERSIST", "r"]);
-    assert_eq!(codec::report(&subject.call(&Invocation::inspect(&lock)).1), Err(Cause::NotALock));
+    assert_eq!(
+        codec::report(&subject.call(&Invocation::inspect(&lock)).1),
+        Err(Cause::NotALock)
+    );
 }
 
 /// The first keys that `list.lua` finds, and in how many pages.
@@ -142,8 +176,10 @@ fn names_with_a_holder_or_a_waiter_are_found() {
 fn names_are_found_page_by_page_among_many_other_keys() {
     let mut subject = Subject::new();
     let names: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
-    let commands: Vec<_> =
-        names.iter().map(|it| subject.command(&format!("enqueue a name={it}"))).collect();
+    let commands: Vec<_> = names
+        .iter()
+        .map(|it| subject.command(&format!("enqueue a name={it}")))
+        .collect();
     subject.batch(&commands);
     subject.server.command(&[
         "EVAL",
@@ -151,9 +187,16 @@ fn names_are_found_page_by_page_among_many_other_keys() {
         "0",
     ]);
     let (found, pages) = resources(&mut subject, "");
-    assert!(found == names && pages > 10, "{} names in {pages} pages", found.len());
+    assert!(
+        found == names && pages > 10,
+        "{} names in {pages} pages",
+        found.len()
+    );
 
     subject.play("redis ACL SETUSER default -scan");
     let refused = codec::page(&subject.call(&Invocation::list("", 0)).1);
-    assert_eq!(refused, Err(WrongServer::MissingRights("scan".to_owned()).into()));
+    assert_eq!(
+        refused,
+        Err(WrongServer::MissingRights("scan".to_owned()).into())
+    );
 }

@@ -45,7 +45,10 @@ async fn s4_calls_that_time_out_do_nothing_later_and_short_ones_do_not_end_the_c
     tokio::time::sleep(Duration::from_millis(5)).await;
     server.resume();
     // A connection preserves order, so the late calls have run when this reply arrives.
-    assert!(matches!(rig.run(Op::Confirm, "a", "held").await, Ok(Reply::Voted { .. })));
+    assert!(matches!(
+        rig.run(Op::Confirm, "a", "held").await,
+        Ok(Reply::Voted { .. })
+    ));
     assert_eq!(server.keys(), ["held", "{held}:redlock-fifo:seq"]);
     assert_eq!(rig.session().expect("up").id, session_id);
 }
@@ -95,7 +98,12 @@ async fn somebody_elses_key_fails_the_command_and_not_the_connection() {
 async fn supplied(server: &Server) -> (Rig, ConnectionManager) {
     let client = redis::Client::open(server.url()).expect("a url");
     let manager = ConnectionManager::new(client).await.expect("a connection");
-    let rig = Rig::new(0, Target::Supplied(manager.clone()), Settings::default(), Arc::default());
+    let rig = Rig::new(
+        0,
+        Target::Supplied(manager.clone()),
+        Settings::default(),
+        Arc::default(),
+    );
     (rig.up().await, manager)
 }
 
@@ -123,6 +131,9 @@ async fn s5_a_reply_from_another_incarnation_does_not_count_and_ends_the_session
     let answer = rig.lock("r").await;
     assert!(!is_unaware || answer == Err(Cause::Broken), "{answer:?}");
     rig.back_after(before.id).await;
-    assert_ne!(rig.session().expect("up").incarnation.id, before.incarnation.id);
+    assert_ne!(
+        rig.session().expect("up").incarnation.id,
+        before.incarnation.id
+    );
     rig.lock("s").await.expect("answered");
 }

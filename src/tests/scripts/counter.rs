@@ -13,11 +13,22 @@ const HOUR: u64 = 3_600_000_000;
 
 /// Runs a step with a floor and a hint. Returns the counter, which a vote must also have reported.
 fn counter_after(subject: &mut Subject, step: &str, floor: u64, hint: u64) -> u64 {
-    let command = Command { floor, hint, ..subject.command(step) };
+    let command = Command {
+        floor,
+        hint,
+        ..subject.command(step)
+    };
     let key = command.resource.keys()[3].to_owned();
     let reply = subject.run(command);
-    let stored = subject.server.text(&["GET", &key]).parse().expect("all digits");
-    assert!(!matches!(reply, Reply::Voted { counter, .. } if counter != stored), "{step}");
+    let stored = subject
+        .server
+        .text(&["GET", &key])
+        .parse()
+        .expect("all digits");
+    assert!(
+        !matches!(reply, Reply::Voted { counter, .. } if counter != stored),
+        "{step}"
+    );
     stored
 }
 
@@ -42,7 +53,11 @@ fn s2_every_ticket_and_every_vote_counts_once() {
         ("repair b:1/2", 1),
         ("give back a:1/2 #1", 2),
     ] {
-        assert_eq!(counter_after(&mut subject, step, 0, hint), hint + count, "{step}");
+        assert_eq!(
+            counter_after(&mut subject, step, 0, hint),
+            hint + count,
+            "{step}"
+        );
     }
 }
 
@@ -50,9 +65,14 @@ fn s2_every_ticket_and_every_vote_counts_once() {
 fn s2_f1_a_command_raises_the_counter_to_its_floor() {
     let mut subject = Subject::new();
     let mut floor = subject.micros();
-    for step in
-        ["enqueue a #1", "enqueue a #1", "enqueue b #2", "try c #3", "confirm a", "repair d"]
-    {
+    for step in [
+        "enqueue a #1",
+        "enqueue a #1",
+        "enqueue b #2",
+        "try c #3",
+        "confirm a",
+        "repair d",
+    ] {
         floor += HOUR;
         assert!(
             (floor..=floor + 1).contains(&counter_after(&mut subject, step, floor, 0)),
@@ -67,7 +87,13 @@ fn s2_f1_a_command_raises_the_counter_to_its_floor() {
 fn s2_a_counter_that_is_missing_or_old_goes_on_from_the_clock() {
     for loss in [&["DEL", KEY][..], &["SET", KEY, "7", "PX", "60000"]] {
         let mut subject = Subject::new();
-        for step in ["enqueue a", "enqueue a #1", "confirm a", "enqueue b", "release a"] {
+        for step in [
+            "enqueue a",
+            "enqueue a #1",
+            "confirm a",
+            "enqueue b",
+            "release a",
+        ] {
             subject.server.command(loss);
             let before = subject.micros();
             let counter = counter_after(&mut subject, step, 0, 0);
@@ -92,12 +118,22 @@ fn s2_tokens_rise_between_clients_whose_lists_differ_by_one_node() {
     let (mut last, hint) = (0, subject.micros() + HOUR);
     for nodes in [1, 2, 1, 2, 3, 2, 1] {
         let hint = if nodes == 1 { 0 } else { hint };
-        let commands =
-            ["enqueue a", "release a"].map(|step| Command { hint, ..subject.command(step) });
-        let replies =
-            codec::replies(&subject.call(&Invocation::batch(&commands, 1 << 50, nodes, "")).1);
-        let Ok(Reply::Voted { counter, .. }) = replies[0] else { panic!("{replies:?}") };
-        assert!(counter > std::mem::replace(&mut last, counter), "{nodes} nodes");
+        let commands = ["enqueue a", "release a"].map(|step| Command {
+            hint,
+            ..subject.command(step)
+        });
+        let replies = codec::replies(
+            &subject
+                .call(&Invocation::batch(&commands, 1 << 50, nodes, ""))
+                .1,
+        );
+        let Ok(Reply::Voted { counter, .. }) = replies[0] else {
+            panic!("{replies:?}")
+        };
+        assert!(
+            counter > std::mem::replace(&mut last, counter),
+            "{nodes} nodes"
+        );
     }
 }
 
@@ -106,10 +142,21 @@ fn s2_tokens_rise_between_clients_whose_lists_differ_by_one_node() {
 fn s2_with_two_nodes_a_floor_reaches_the_own_counter_although_the_shared_one_is_there_already() {
     let mut subject = Subject::new();
     let floor = subject.micros() + HOUR;
-    for (step, floor) in [("enqueue a", 0), ("enqueue b name=s #1", floor), ("confirm a", floor)] {
-        let command = Command { floor, ..subject.command(step) };
+    for (step, floor) in [
+        ("enqueue a", 0),
+        ("enqueue b name=s #1", floor),
+        ("confirm a", floor),
+    ] {
+        let command = Command {
+            floor,
+            ..subject.command(step)
+        };
         subject.call(&Invocation::batch(&[command], 1 << 50, 2, ""));
     }
-    let own: u64 = subject.server.text(&["GET", KEY]).parse().expect("all digits");
+    let own: u64 = subject
+        .server
+        .text(&["GET", KEY])
+        .parse()
+        .expect("all digits");
     assert!(own >= floor);
 }

@@ -80,12 +80,18 @@ impl SeededRng {
             "RANK" => "0|0|1|63|-1|-2|-9",
             word => word,
         });
-        words.map(|word| self.pick(&word.split('|').collect::<Vec<_>>())).collect()
+        words
+            .map(|word| self.pick(&word.split('|').collect::<Vec<_>>()))
+            .collect()
     }
 }
 
 fn seeds() -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect("a number"));
+    let number = |name| {
+        std::env::var(name)
+            .ok()
+            .map(|it| it.parse::<u64>().expect("a number"))
+    };
     number("SEED").map_or(0..number("SEEDS").unwrap_or(30), |seed| seed..seed + 1)
 }
 
@@ -98,15 +104,18 @@ fn is_alike(one: &Value, other: &Value) -> bool {
     };
     match (one, other) {
         // The expiry of a revocation mark derives from a duration.
-        (Value::BulkString(one), Value::BulkString(other)) if one != other => {
-            expiry(one).zip(expiry(other)).is_some_and(|(one, other)| one.abs_diff(other) < 20_000)
-        }
+        (Value::BulkString(one), Value::BulkString(other)) if one != other => expiry(one)
+            .zip(expiry(other))
+            .is_some_and(|(one, other)| one.abs_diff(other) < 20_000),
         (Value::Int(one @ 1000..10_000_000_000), Value::Int(other)) => {
             one.abs_diff(*other) < 20_000
         }
         (Value::Array(one), Value::Array(other)) => {
             one.len() == other.len()
-                && one.iter().zip(other).all(|(one, other)| is_alike(one, other))
+                && one
+                    .iter()
+                    .zip(other)
+                    .all(|(one, other)| is_alike(one, other))
         }
         _ => one == other,
     }
@@ -122,7 +131,12 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        Self { real: Subject::new(), fake: Store::default(), now: 0, past: Vec::new() }
+        Self {
+            real: Subject::new(),
+            fake: Store::default(),
+            now: 0,
+            past: Vec::new(),
+        }
     }
 
     fn begin(&mut self, seed: u64) -> SeededRng {
@@ -144,7 +158,11 @@ impl Pair {
         } else {
             real == fake
         };
-        assert!(is_same, "{words:?}: {real:?}, but {fake:?}, after {:#?}", self.past);
+        assert!(
+            is_same,
+            "{words:?}: {real:?}, but {fake:?}, after {:#?}",
+            self.past
+        );
     }
 
     fn compare(&mut self, key: &str) {
@@ -158,13 +176,22 @@ impl Pair {
         let (now, real) = self.real.call(invocation);
         self.now = now;
         let channel = client_of("a").channel();
-        let (fake, messages) =
-            invoke(invocation, &mut self.fake, now * 1000, |it| (it == channel).into());
-        let (real, fake) =
-            (Value::Array(real), Value::Array(codec::envelope(fake).expect("answers").1));
-        assert!(is_alike(&real, &fake), "{real:?}, but {fake:?}, after {:#?}", self.past);
+        let (fake, messages) = invoke(invocation, &mut self.fake, now * 1000, |it| {
+            (it == channel).into()
+        });
+        let (real, fake) = (
+            Value::Array(real),
+            Value::Array(codec::envelope(fake).expect("answers").1),
+        );
+        assert!(
+            is_alike(&real, &fake),
+            "{real:?}, but {fake:?}, after {:#?}",
+            self.past
+        );
         let heard = messages.iter().filter(|message| message.channel == channel);
-        let pushes: Vec<_> = heard.filter_map(|message| codec::push(&message.payload)).collect();
+        let pushes: Vec<_> = heard
+            .filter_map(|message| codec::push(&message.payload))
+            .collect();
         assert_eq!(self.real.pushes(), pushes, "after {:#?}", self.past);
     }
 }
@@ -212,16 +239,29 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                     pair.script(&Invocation::list("", 0));
                 }
                 "revoke" | "delete" => {
-                    pair.script(&Invocation::revoke(&resource, id.text(), words[0] == "delete"));
+                    pair.script(&Invocation::revoke(
+                        &resource,
+                        id.text(),
+                        words[0] == "delete",
+                    ));
                 }
                 _ => {
                     let command = pair.real.command(&words.join(" "));
                     let (ttl, expiry) =
                         (Duration::from_millis(minutes()), command.expiry + minutes());
-                    let ttl =
-                        if words[0] == "release" && rng.below(4) > 0 { command.ttl } else { ttl };
+                    let ttl = if words[0] == "release" && rng.below(4) > 0 {
+                        command.ttl
+                    } else {
+                        ttl
+                    };
                     let floor = command.ticket.map_or(0, |_| hint + rng.below(100));
-                    let command = Command { ttl, expiry, floor, hint, ..command };
+                    let command = Command {
+                        ttl,
+                        expiry,
+                        floor,
+                        hint,
+                        ..command
+                    };
                     pair.script(&Invocation::batch(
                         &[command],
                         1 << 50,
@@ -254,11 +294,19 @@ fn the_fast_path_gives_the_same_replies_pushes_and_keys_as_the_general_one() {
         let (mut micros, nodes) = (subject.micros(), 1 + seed as usize % 3);
         for _ in 0..100 {
             let command = |_| {
-                let steps = ["enqueue|try ID", "release ID", "release ID", "enqueue|confirm ID #1"];
+                let steps = [
+                    "enqueue|try ID",
+                    "release ID",
+                    "release ID",
+                    "enqueue|confirm ID #1",
+                ];
                 let step = rng.words(&steps, "a|b|C|d:shared").join(" ");
                 let command =
                     subject.command(&format!("{step} name={}", rng.pick(&["r", "s", "t"])));
-                Command { hint: (micros + 500_000) * rng.below(2), ..command }
+                Command {
+                    hint: (micros + 500_000) * rng.below(2),
+                    ..command
+                }
             };
             let commands = Vec::from_iter((0..1 + seed % 5).map(command));
             let fast = crate::tests::words(&Invocation::batch(&commands, 1 << 50, nodes, ""));
@@ -266,7 +314,11 @@ fn the_fast_path_gives_the_same_replies_pushes_and_keys_as_the_general_one() {
                 [(0, fast.clone()), (1, without_fast_path(&fast))].map(|(store, call)| {
                     crate::tests::run(Script::Batch, &call, &mut stores[store], micros, |_| 1)
                 });
-            assert_eq!((fast, &stores[0]), (general, &stores[1]), "seed {seed}: {commands:#?}");
+            assert_eq!(
+                (fast, &stores[0]),
+                (general, &stores[1]),
+                "seed {seed}: {commands:#?}"
+            );
             micros += rng.below(3) * rng.below(2 * MINUTE * 1000);
         }
     }

@@ -26,7 +26,15 @@ const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +set +del +pt
 fn with_user(rules: &str) -> (Server, String) {
     let server = Server::start();
     // Redis 6 starts users with all channels.
-    let mut command = vec!["ACL", "SETUSER", "ann", "reset", "resetchannels", "on", ">hunter2"];
+    let mut command = vec![
+        "ACL",
+        "SETUSER",
+        "ann",
+        "reset",
+        "resetchannels",
+        "on",
+        ">hunter2",
+    ];
     command.extend(rules.split_whitespace());
     server.command(&command);
     let url = format!("{}?user=ann&pass=hunter2", server.url());
@@ -62,7 +70,10 @@ async fn a_connection_reports_its_incarnation_its_start_and_its_clock() {
     assert!(before.since(session.incarnation.latest_start) < Duration::from_secs(3));
     assert!(session.incarnation.earliest_start <= before);
     let theirs = session.clock.at(Clock::Boot.now(), 0.01) / 1000;
-    assert!((0..5000).contains(&(Clock::Boot.unix_millis() - theirs)), "a lower bound");
+    assert!(
+        (0..5000).contains(&(Clock::Boot.unix_millis() - theirs)),
+        "a lower bound"
+    );
     let channels = server.command(&["PUBSUB", "CHANNELS", "*"]);
     let channels: Vec<String> = redis::from_redis_value(channels).expect("channels");
     assert_eq!(channels, [&*rig.context.channel]);
@@ -71,7 +82,9 @@ async fn a_connection_reports_its_incarnation_its_start_and_its_clock() {
 #[tokio::test]
 async fn a_connection_that_speaks_resp2_is_polled() {
     let server = Server::start();
-    let rig = Rig::open(&format!("{}?protocol=resp2", server.url())).up().await;
+    let rig = Rig::open(&format!("{}?protocol=resp2", server.url()))
+        .up()
+        .await;
     assert!(!rig.session().expect("up").pushes);
     assert!(rig.lock("r").await.is_ok());
 }
@@ -108,7 +121,11 @@ async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
     let (_one, no_channel) = with_user("~* resetchannels &x +@all");
     let (_two, no_subscribe) = with_user("~* &* +@all -subscribe");
     let (_three, no_publish) = with_user("~* &* +@all -publish");
-    for url in proxies.iter().map(Proxy::url).chain([no_channel, no_subscribe, no_publish]) {
+    for url in proxies
+        .iter()
+        .map(Proxy::url)
+        .chain([no_channel, no_subscribe, no_publish])
+    {
         let rig = Rig::open(&url).up().await;
         assert!(!rig.session().expect("up").pushes, "{url}");
         rig.lock("r").await.expect("answered");
@@ -124,7 +141,11 @@ async fn an_unsupported_command_is_named() {
         (&["INFO"], "`info`"),
         (&["TIME"], "`time`"),
     ] {
-        assert_unsupported(&Proxy::replacing(&server, command, &["NOSUCH"]).url(), words).await;
+        assert_unsupported(
+            &Proxy::replacing(&server, command, &["NOSUCH"]).url(),
+            words,
+        )
+        .await;
     }
 }
 
@@ -132,9 +153,18 @@ async fn an_unsupported_command_is_named() {
 async fn a_password_is_asked_for_and_checked() {
     let server = Server::start_with(&["--requirepass", "hunter2"]);
     let login = |rest: &str| format!("{}{rest}", server.url());
-    for rest in ["", "?pass=hunter3", "?protocol=2", "?pass=hunter3&protocol=2", "?user=ann&pass=x"]
-    {
-        assert_eq!(Rig::problem(&login(rest)).await, WrongServer::NeedsAuthentication, "{rest}");
+    for rest in [
+        "",
+        "?pass=hunter3",
+        "?protocol=2",
+        "?pass=hunter3&protocol=2",
+        "?user=ann&pass=x",
+    ] {
+        assert_eq!(
+            Rig::problem(&login(rest)).await,
+            WrongServer::NeedsAuthentication,
+            "{rest}"
+        );
     }
     for rest in ["?pass=hunter2", "?pass=hunter2&protocol=2"] {
         Rig::open(&login(rest)).up().await;
@@ -149,7 +179,11 @@ async fn a_replica_is_down_and_waits_for_its_term_once_promoted() {
     assert_eq!(rig.greeted().await, Err(replica.clone()));
     assert_eq!(rig.lock("r").await, Err(replica));
     server.command(&["REPLICAOF", "NO", "ONE"]);
-    until(|| rig.session().is_ok_and(|session| session.takeover.is_some())).await;
+    until(|| {
+        rig.session()
+            .is_ok_and(|session| session.takeover.is_some())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -174,7 +208,10 @@ async fn a_lone_server_gets_no_term_record_and_no_script_for_one() {
     let server = Server::start();
     let _rig = Rig::open(&server.url()).up().await;
     let known = server.command(&["SCRIPT", "EXISTS", Script::List.hash(), Script::Term.hash()]);
-    assert_eq!(redis::from_redis_value::<[bool; 2]>(known).expect("flags"), [true, false]);
+    assert_eq!(
+        redis::from_redis_value::<[bool; 2]>(known).expect("flags"),
+        [true, false]
+    );
     assert_eq!(server.keys(), [""; 0]);
 }
 
@@ -183,13 +220,23 @@ async fn one_server_behind_two_addresses_is_one_node() {
     let server = Server::start_tcp(&[]);
     let known = Arc::default();
     let open = |place, url: String| {
-        Rig::new(place, address(&url), Settings::default(), Arc::clone(&known))
+        Rig::new(
+            place,
+            address(&url),
+            Settings::default(),
+            Arc::clone(&known),
+        )
     };
     let first = open(0, server.url()).up().await;
     let second = open(1, server.socket_url());
-    let same =
-        format!("the server is the same as node {}, at a different address", first.node.name());
-    assert_eq!(second.greeted().await, Err(WrongServer::Unsupported(same).into()));
+    let same = format!(
+        "the server is the same as node {}, at a different address",
+        first.node.name()
+    );
+    assert_eq!(
+        second.greeted().await,
+        Err(WrongServer::Unsupported(same).into())
+    );
     // A restarted server does not count as a second server.
     server.restart();
     first.back_after(1).await;
@@ -208,7 +255,10 @@ async fn an_abandoned_connection_is_reset_and_leaves_no_task() {
         let mut sent = Vec::new();
         let end = stream.read_to_end(&mut sent).await.expect_err("reset");
         assert_eq!(end.kind(), io::ErrorKind::ConnectionReset);
-        assert_eq!(String::from_utf8_lossy(&sent).contains("SCRIPT"), !login.is_empty());
+        assert_eq!(
+            String::from_utf8_lossy(&sent).contains("SCRIPT"),
+            !login.is_empty()
+        );
         drop(rig);
         until(|| Handle::current().metrics().num_alive_tasks() == 0).await;
     }

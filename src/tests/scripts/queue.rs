@@ -172,8 +172,17 @@ fn l2_a_push_carries_the_last_expiry_and_the_counter() {
     subject.run(keep_alive.clone());
     let release = subject.command("release a");
     subject.run(release);
-    let Reply::Voted { counter, .. } = subject.run(keep_alive.clone()) else { panic!("no vote") };
-    let [Push { request, expiry, counter: pushed }] = subject.pushes()[..] else {
+    let Reply::Voted { counter, .. } = subject.run(keep_alive.clone()) else {
+        panic!("no vote")
+    };
+    let [
+        Push {
+            request,
+            expiry,
+            counter: pushed,
+        },
+    ] = subject.pushes()[..]
+    else {
         panic!("no push")
     };
     assert_eq!((request, expiry), (keep_alive.id.uuid(), keep_alive.expiry));
@@ -216,7 +225,10 @@ fn f3_waiters_that_no_longer_listen_lose_their_turn() {
 fn f3_a_pattern_subscriber_is_not_a_listener() {
     let mut subject = Subject::new();
     let mut monitor = redis::Client::open(subject.server.url()).and_then(|it| it.get_connection());
-    redis::cmd("PSUBSCRIBE").arg("*").exec(monitor.as_mut().expect("up")).expect("subscribed");
+    redis::cmd("PSUBSCRIBE")
+        .arg("*")
+        .exec(monitor.as_mut().expect("up"))
+        .expect("subscribed");
     subject.play(
         "
         enqueue a => voted

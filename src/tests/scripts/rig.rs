@@ -66,7 +66,10 @@ impl Rig {
             tls: Default::default(),
             transport: None,
         };
-        Self { node: Node::open(source, context.clone(), known, clock.now()), context }
+        Self {
+            node: Node::open(source, context.clone(), known, clock.now()),
+            context,
+        }
     }
 
     pub(super) fn session(&self) -> Result<SessionInfo, Cause> {
@@ -104,10 +107,24 @@ impl Rig {
         let millis = session.map_or(0, |session| session.clock.at(now, 0.0) / 1000);
         let (resource, ttl, expiry) = (resource_of(&id, name), id.period(), (millis + 600_000) | 1);
         let (ticket, since) = (None, None);
-        let command =
-            Command { op, resource, id, ticket, floor: 0, hint: 0, ttl, expiry, since, timeout };
+        let command = Command {
+            op,
+            resource,
+            id,
+            ticket,
+            floor: 0,
+            hint: 0,
+            ttl,
+            expiry,
+            since,
+            timeout,
+        };
         let batch = Invocation::batch(&[command], millis + as_millis(timeout), 3, "");
-        self.node.call(session.map_or(0, |session| session.id), batch, now.plus(timeout))
+        self.node.call(
+            session.map_or(0, |session| session.id),
+            batch,
+            now.plus(timeout),
+        )
     }
 
     pub(super) async fn run(&self, op: Op, request: &str, name: &str) -> Result<Reply, Cause> {

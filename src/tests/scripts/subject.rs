@@ -60,9 +60,20 @@ impl Subject {
         let server = Server::start();
         let client = Client::open(server.url()).expect("a url");
         let [mut connection, mut listener] = [(); 2].map(|()| client.get_connection().expect("up"));
-        Script::ALL.iter().for_each(|script| script.load().exec(&mut connection).expect("loaded"));
-        cmd("SUBSCRIBE").arg(client_of("a").channel()).exec(&mut listener).expect("subscribed");
-        Self { server, connection, listener, numbers: HashMap::new(), is_semaphore: false }
+        Script::ALL
+            .iter()
+            .for_each(|script| script.load().exec(&mut connection).expect("loaded"));
+        cmd("SUBSCRIBE")
+            .arg(client_of("a").channel())
+            .exec(&mut listener)
+            .expect("subscribed");
+        Self {
+            server,
+            connection,
+            listener,
+            numbers: HashMap::new(),
+            is_semaphore: false,
+        }
     }
 
     /// Runs a plain command. An error is returned as its code.
@@ -91,7 +102,9 @@ impl Subject {
     }
 
     pub(super) fn run(&mut self, command: Command) -> Reply {
-        codec::replies(&self.batch(&[command])).remove(0).expect("no error")
+        codec::replies(&self.batch(&[command]))
+            .remove(0)
+            .expect("no error")
     }
 
     pub(super) fn inspect(&mut self, resource: &Resource) -> NodeReport {
@@ -100,7 +113,8 @@ impl Subject {
 
     /// The pushes since the last call of this method.
     pub(super) fn pushes(&mut self) -> Vec<Push> {
-        self.redis(&["PUBLISH", &client_of("a").channel(), "end"]).expect("published");
+        self.redis(&["PUBLISH", &client_of("a").channel(), "end"])
+            .expect("published");
         let mut next = || {
             let message = self.listener.recv_response().expect("a message");
             let [_, _, payload]: [String; 3] = from_redis_value(message).expect("a message");
@@ -148,7 +162,11 @@ impl Subject {
         for (ticket, line) in transcript.lines().map(str::trim).enumerate() {
             if !line.is_empty() && !line.starts_with("--") {
                 let (step, expected) = line.split_once("=>").unwrap_or((line, ""));
-                assert_eq!(self.step(step.trim()), expected.trim(), "line {ticket}: {step}");
+                assert_eq!(
+                    self.step(step.trim()),
+                    expected.trim(),
+                    "line {ticket}: {step}"
+                );
             }
         }
     }
@@ -169,7 +187,13 @@ impl Subject {
             }
             ["revoke", name, ref options @ ..] => {
                 let (id, at_once) = (id(name), options == ["at_once"]);
-                self.call(&Invocation::revoke(&resource_of(&id, "r"), id.text(), at_once)).1.pop()
+                self.call(&Invocation::revoke(
+                    &resource_of(&id, "r"),
+                    id.text(),
+                    at_once,
+                ))
+                .1
+                .pop()
             }
             _ => self.commands(step),
         };
@@ -198,21 +222,36 @@ impl Subject {
         for (command, reply) in commands.into_iter().zip(codec::replies(&answers)) {
             self.is_semaphore = command.resource.is_semaphore();
             assert_ne!(reply, Err(crate::error::Cause::Garbled), "{step}");
-            if let Ok(Reply::Waiting { ticket, .. } | Reply::Voted { counter: ticket, .. }) = reply
+            if let Ok(
+                Reply::Waiting { ticket, .. }
+                | Reply::Voted {
+                    counter: ticket, ..
+                },
+            ) = reply
             {
-                self.numbers.insert(command.id, command.ticket.unwrap_or(ticket));
+                self.numbers
+                    .insert(command.id, command.ticket.unwrap_or(ticket));
             }
         }
         answers.pop()
     }
 
     fn state(&mut self) -> String {
-        let report =
-            self.inspect(&resource_of(&id(if self.is_semaphore { "a:1/1" } else { "a" }), "r"));
+        let report = self.inspect(&resource_of(
+            &id(if self.is_semaphore { "a:1/1" } else { "a" }),
+            "r",
+        ));
         let vote = |(id, left): &(String, Duration)| {
             format!("{}:{}", show_id(id), minutes(left.as_millis() as i64))
         };
-        let votes = show_names(report.owner.iter().chain(&report.shared).map(vote).collect());
+        let votes = show_names(
+            report
+                .owner
+                .iter()
+                .chain(&report.shared)
+                .map(vote)
+                .collect(),
+        );
         let line = show_names(report.queue.iter().map(|(id, ..)| show_id(id)).collect());
         format!("{votes} | {line}").trim().to_owned()
     }
@@ -231,17 +270,27 @@ pub(super) fn id(name: &str) -> HolderId {
         None,
         kind,
         period,
-        crate::proto::id::Made { unix_millis: 1_700_000_000_000, ..Default::default() },
+        crate::proto::id::Made {
+            unix_millis: 1_700_000_000_000,
+            ..Default::default()
+        },
     )
 }
 
 pub(super) fn client_of(name: &str) -> ClientId {
-    ClientId::new(Uuid::from_u128(name.starts_with(char::is_lowercase).into()), "web-1:a/b")
+    ClientId::new(
+        Uuid::from_u128(name.starts_with(char::is_lowercase).into()),
+        "web-1:a/b",
+    )
 }
 
 pub(super) fn resource_of(id: &HolderId, name: &str) -> Arc<Resource> {
     let is_permit = matches!(id.kind(), Kind::Permit { .. });
-    let resource = if is_permit { Resource::semaphore("", name) } else { Resource::lock("", name) };
+    let resource = if is_permit {
+        Resource::semaphore("", name)
+    } else {
+        Resource::lock("", name)
+    };
     Arc::new(resource.expect("a name"))
 }
 
@@ -258,17 +307,26 @@ pub(super) fn age(millis: u64, redis: &mut dyn FnMut(&[&str]) -> Result<Value, S
     let millis = millis as i64;
     let mut redis = |words: &[&str]| redis(words).expect("no error");
     for key in &all_keys() {
-        let Value::Int(left @ 0..) = redis(&["PTTL", key]) else { continue };
+        let Value::Int(left @ 0..) = redis(&["PTTL", key]) else {
+            continue;
+        };
         if key.ends_with("waiters") {
             let members = from_redis_value(redis(&["ZRANGE", key, "0", "-1", "WITHSCORES"]));
             let members: Vec<(String, i64)> = members.expect("scores");
             for (id, ends) in members {
-                redis(&["ZADD", key, &(ends - ends.signum() * millis).to_string(), &id]);
+                redis(&[
+                    "ZADD",
+                    key,
+                    &(ends - ends.signum() * millis).to_string(),
+                    &id,
+                ]);
             }
         } else if key.ends_with("permits") {
             let totals: String = from_redis_value(redis(&["GET", key])).expect("totals");
-            let totals: Vec<i64> =
-                totals.split(' ').map(|it| it.parse().expect("a number")).collect();
+            let totals: Vec<i64> = totals
+                .split(' ')
+                .map(|it| it.parse().expect("a number"))
+                .collect();
             let [lapsed, ends] = [2, 3].map(|i| (totals[i] - millis).max(0));
             redis(&[
                 "SET",
@@ -291,17 +349,27 @@ fn minutes(millis: i64) -> u64 {
 }
 
 fn name_of(uuid: Uuid) -> String {
-    String::from_utf8_lossy(uuid.as_bytes()).trim_end_matches('\0').to_owned()
+    String::from_utf8_lossy(uuid.as_bytes())
+        .trim_end_matches('\0')
+        .to_owned()
 }
 
 /// A stored id by its name. The placeholder of a shared vote is the name with a dash before it.
 fn show_id(id: &str) -> String {
-    let dash = if id.starts_with("taken away:") { "-" } else { "" };
+    let dash = if id.starts_with("taken away:") {
+        "-"
+    } else {
+        ""
+    };
     uuid_of(id).map_or_else(|| id.to_owned(), |uuid| format!("{dash}{}", name_of(uuid)))
 }
 
 fn show_names(names: Vec<String>) -> String {
-    if names.len() > 9 { format!("{} ids", names.len()) } else { names.join(" ") }
+    if names.len() > 9 {
+        format!("{} ids", names.len())
+    } else {
+        names.join(" ")
+    }
 }
 
 fn show_answer(answer: &Value) -> String {
@@ -326,7 +394,12 @@ fn show_answer(answer: &Value) -> String {
         ("voted", [_, Int(0), votes]) => format!("voted{}", list(votes)),
         ("voted", [_, Int(1), votes]) => format!("outranked{}", list(votes)),
         ("waiting", [_, Int(ahead), Int(left), votes, waiters]) => {
-            format!("{ahead} ahead for {}{}{}", minutes(*left), list(votes), list(waiters))
+            format!(
+                "{ahead} ahead for {}{}{}",
+                minutes(*left),
+                list(votes),
+                list(waiters)
+            )
         }
         ("refused", [_, Int(left), votes]) => {
             format!("refused for {}{}", minutes(*left), list(votes))
@@ -334,7 +407,9 @@ fn show_answer(answer: &Value) -> String {
         ("foreign", [actual]) => show_answer(actual),
         ("error", [message]) => {
             let message = text(message);
-            let code = ["OOM", "WRONGTYPE"].into_iter().find(|code| message.contains(code));
+            let code = ["OOM", "WRONGTYPE"]
+                .into_iter()
+                .find(|code| message.contains(code));
             code.map_or(message.clone(), str::to_owned)
         }
         (word, _) => word.to_owned(),

@@ -28,8 +28,13 @@ fn join(run: &str, replid: &str) -> Invocation {
 }
 
 fn action(name: &str, run: &str, replid: &str) -> Invocation {
-    let server = Invocation::term("", name).with("run", run).with("replid", replid);
-    let times = server.with("delay", DELAY).with("grace", GRACE).with("uptime", 2 * GRACE);
+    let server = Invocation::term("", name)
+        .with("run", run)
+        .with("replid", replid);
+    let times = server
+        .with("delay", DELAY)
+        .with("grace", GRACE)
+        .with("uptime", 2 * GRACE);
     with_a_replica(times)
         .with("term", format!("{run}{replid}"))
         .with("lone_votes", 0)
@@ -90,13 +95,18 @@ impl Group {
     }
 
     fn check_in(&mut self, member: &str, max_counter: u64) -> Recovery {
-        let call =
-            self.refresh(member).with("register", 1).with("check_in", format!("id:{member}"));
-        self.run(call.with("max_counter", max_counter)).expect("its term").recovery
+        let call = self
+            .refresh(member)
+            .with("register", 1)
+            .with("check_in", format!("id:{member}"));
+        self.run(call.with("max_counter", max_counter))
+            .expect("its term")
+            .recovery
     }
 
     fn promote(&mut self) -> TermRecord {
-        self.run(join("b", "2").with("former", "1").with("member", "id:x")).expect("a term")
+        self.run(join("b", "2").with("former", "1").with("member", "id:x"))
+            .expect("a term")
     }
 
     /// Makes all stored times older. Nothing else has thirteen digits.
@@ -173,7 +183,11 @@ fn s9_a_term_without_a_record_runs_from_now_if_anything_shows_a_predecessor() {
         (join("b", "2"), TermCause::Start, 2 * GRACE),
     ] {
         let record = run(&mut Subject::new(), &mut Store::default(), &call).expect("a term");
-        assert_eq!((record.cause, record.begins), (cause, record.now - age + DELAY), "{call:?}");
+        assert_eq!(
+            (record.cause, record.begins),
+            (cause, record.now - age + DELAY),
+            "{call:?}"
+        );
         assert_eq!(record.recovery, Recovery::UnknownClients);
     }
 }
@@ -186,7 +200,9 @@ fn l10_a_term_goes_on_if_its_replicas_changed_while_no_client_was_there() {
     let refresh = group.refresh("x").with("attachments", "1/2/0");
     assert_eq!(group.entry(refresh), MemberEntry::Admitted);
 
-    let join = join("a", "1").with("term", "another").with("attachments", "0/2/0");
+    let join = join("a", "1")
+        .with("term", "another")
+        .with("attachments", "0/2/0");
     assert_eq!(group.run(join).expect("a term").id, "a1");
 }
 
@@ -201,13 +217,20 @@ fn s9_a_term_shares_the_latest_look_up_of_a_route_that_is_not_in_the_future_and_
         ("r", now + GRACE, now - 5),
         ("other", now - 9, now - 9),
     ] {
-        let record =
-            group.run(group.refresh("x").with("route", route).with("confirmed", confirmed));
+        let record = group.run(
+            group
+                .refresh("x")
+                .with("route", route)
+                .with("confirmed", confirmed),
+        );
         assert_eq!(record.expect("its term").confirmed, kept);
     }
     let stale = group.refresh("x");
     group.promote();
-    assert_eq!(group.entry(group.refresh("x").with("confirmed", 0)), MemberEntry::Unknown);
+    assert_eq!(
+        group.entry(group.refresh("x").with("confirmed", 0)),
+        MemberEntry::Unknown
+    );
     assert_eq!(group.run(stale), None);
 }
 
@@ -217,7 +240,10 @@ fn one_client_at_a_time_is_given_a_look_up_that_is_due() {
     for (wait, expected) in [(0, [false, false]), (2 * MINUTE, [true, false])] {
         group.later(wait);
         let looks_up = |member| {
-            group.run(group.refresh(member).with("confirmed", 0)).expect("its term").looks_up
+            group
+                .run(group.refresh(member).with("confirmed", 0))
+                .expect("its term")
+                .looks_up
         };
         assert_eq!(["x", "y"].map(looks_up), expected);
     }
@@ -234,20 +260,33 @@ fn s9_a_newcomer_needs_admission_after_the_replication_id_has_changed() {
 #[test]
 fn an_inspection_begins_no_term_and_reports_an_objection() {
     let mut group = Group::with(&["x"]);
-    let inspect = || action("inspect", "b", "2").with("former", "1").with("term", "");
+    let inspect = || {
+        action("inspect", "b", "2")
+            .with("former", "1")
+            .with("term", "")
+    };
     let before = group.fake.clone();
     let record = group.run(inspect()).expect("a term");
-    assert_eq!((&*record.id, record.recovery, &group.fake), ("", awaiting(&["x"]), &before));
+    assert_eq!(
+        (&*record.id, record.recovery, &group.fake),
+        ("", awaiting(&["x"]), &before)
+    );
     group.promote();
     group.run(group.refresh("y").with("objection", "late"));
-    assert_eq!(group.run(inspect()).expect("a term").recovery, Recovery::LongOutage);
+    assert_eq!(
+        group.run(inspect()).expect("a term").recovery,
+        Recovery::LongOutage
+    );
 }
 
 #[test]
 fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
     let mut group = Group::with(&["x", "y"]);
     group.later(ENTRY_TTL + MINUTE);
-    assert_eq!(group.entry(group.refresh("y").with("confirmed", 0)), MemberEntry::Unknown);
+    assert_eq!(
+        group.entry(group.refresh("y").with("confirmed", 0)),
+        MemberEntry::Unknown
+    );
     assert_eq!(group.entry(group.refresh("x")), MemberEntry::Admitted);
     assert_eq!(group.entry(group.refresh("y")), MemberEntry::Missing);
 }
@@ -255,7 +294,10 @@ fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
 #[test]
 fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() {
     let mut group = Group::with(&["x"]);
-    assert_eq!(["y", "z"].map(|it| group.register(it)), [MemberEntry::Registered; 2]);
+    assert_eq!(
+        ["y", "z"].map(|it| group.register(it)),
+        [MemberEntry::Registered; 2]
+    );
     assert_eq!(group.record.steady_attachments, "1/1/0");
     group.run(group.refresh("z").with("attachments", "1/2/0"));
     assert_eq!(group.record.steady_attachments, "");
@@ -266,7 +308,11 @@ fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() 
         [MemberEntry::Admitted, MemberEntry::Registered]
     );
     for member in ["id:x", "id:y"] {
-        group.run(Invocation::term("", "leave").with("term", "a1").with("member", member));
+        group.run(
+            Invocation::term("", "leave")
+                .with("term", "a1")
+                .with("member", member),
+        );
     }
     assert_eq!(group.register("z"), MemberEntry::Admitted);
 }
@@ -290,7 +336,11 @@ fn s9_a_term_opens_early_when_all_have_checked_in_and_the_clock_is_above_their_t
 #[test]
 fn s9_a_term_does_not_open_early_without_a_complete_list_of_members() {
     let mut group = Group::with(&["x"]);
-    group.run(Invocation::term("", "leave").with("term", "a1").with("member", "id:x"));
+    group.run(
+        Invocation::term("", "leave")
+            .with("term", "a1")
+            .with("member", "id:x"),
+    );
     assert_eq!(group.promote().recovery, Recovery::NoClients);
 
     // The predecessor is closed, has just got its first replica, or was copied by other means.
@@ -302,7 +352,9 @@ fn s9_a_term_does_not_open_early_without_a_complete_list_of_members() {
         let mut group = Group::with(&["x"]);
         group.run(first);
         group.register("x");
-        let record = group.run(join("b", "2").with("former", former)).expect("a term");
+        let record = group
+            .run(join("b", "2").with("former", former))
+            .expect("a term");
         assert_eq!(record.recovery, Recovery::UnknownClients);
     }
 }
@@ -310,25 +362,51 @@ fn s9_a_term_does_not_open_early_without_a_complete_list_of_members() {
 #[test]
 fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
     let mut group = Group::with(&["x"]);
-    group.real.server.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    group
+        .real
+        .server
+        .command(&["CONFIG", "SET", "maxmemory", "1"]);
     group.promote();
     assert_eq!(group.check_in("x", 1), Recovery::Early);
 
-    group.real.server.command(&["CONFIG", "SET", "maxmemory", "0"]);
+    group
+        .real
+        .server
+        .command(&["CONFIG", "SET", "maxmemory", "0"]);
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let (now, replies) = group.real.call(&join("b", "2"));
-    let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(replies).collect());
+    let reply = Value::Array(
+        [Value::Int(now as i64)]
+            .into_iter()
+            .chain(replies)
+            .collect(),
+    );
     assert_eq!(record::parse(reply), Err(Cause::deposed()));
 }
 
 #[test]
 fn a_record_of_another_version_is_refused_and_left_as_it_is() {
     let (mut group, [key, ..]) = (Group::with(&["x"]), term_keys(""));
-    group.real.redis(&["SET", &key, "3 in a new format"]).expect("written");
-    let leave = Invocation::term("", "leave").with("term", "a1").with("member", "id:x");
-    for call in [join("b", "2"), action("inspect", "a", "1"), group.refresh("x"), leave] {
+    group
+        .real
+        .redis(&["SET", &key, "3 in a new format"])
+        .expect("written");
+    let leave = Invocation::term("", "leave")
+        .with("term", "a1")
+        .with("member", "id:x");
+    for call in [
+        join("b", "2"),
+        action("inspect", "a", "1"),
+        group.refresh("x"),
+        leave,
+    ] {
         let (now, replies) = group.real.call(&call);
-        let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(replies).collect());
+        let reply = Value::Array(
+            [Value::Int(now as i64)]
+                .into_iter()
+                .chain(replies)
+                .collect(),
+        );
         let refused = record::parse(reply).expect_err("another version");
         assert!(refused.is_lasting() && refused.to_string().contains("upgrade this client"));
     }

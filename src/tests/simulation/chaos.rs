@@ -149,7 +149,12 @@ fn befall(world: &mut World, rng: &mut SeededRng, lasts: Ms, sound_from: &mut [M
         }
         9..=11 => hang(world, node, lasts, on),
         12..=14 if may_forget(world, node, sound_from) => {
-            let memory = rng.pick(&[Memory::Empty, Memory::Empty, Memory::LastSecond, Memory::Old]);
+            let memory = rng.pick(&[
+                Memory::Empty,
+                Memory::Empty,
+                Memory::LastSecond,
+                Memory::Old,
+            ]);
             let down = if rng.is(50) { 0 } else { lasts };
             let sound = world.now() + down + world.history.settings.grace + 1500;
             sound_from[node] = sound;
@@ -172,7 +177,9 @@ fn may_forget(world: &World, node: usize, sound_from: &[Ms]) -> bool {
     let unsound = sound_from.iter().enumerate().filter(unsound).count();
     // Soon after a cold start, a restart would look like part of it and get no grace either.
     let young = |server: &super::server::Server| now - server.started <= 5000;
-    let mut others = (0..).zip(&world.servers).filter(|(other, _)| *other != node);
+    let mut others = (0..)
+        .zip(&world.servers)
+        .filter(|(other, _)| *other != node);
     unsound + 1 < world.history.settings.quorum
         && unsound < world.servers.len() / 2
         && world.servers[node].condition() != Condition::Stopped
@@ -184,7 +191,11 @@ fn living(world: &World) -> usize {
 }
 
 fn cut(link: Link) -> Link {
-    Link { blocks_commands: true, blocks_replies: true, ..link }
+    Link {
+        blocks_commands: true,
+        blocks_replies: true,
+        ..link
+    }
 }
 
 fn impair(
@@ -392,7 +403,9 @@ pub(super) async fn remember(sim: Sim) {
                     server.snapshots.push(store);
                     // Thin out the older snapshots.
                     if server.snapshots.len() > SNAPSHOTS {
-                        let kept = std::mem::take(&mut server.snapshots).into_iter().enumerate();
+                        let kept = std::mem::take(&mut server.snapshots)
+                            .into_iter()
+                            .enumerate();
                         let kept =
                             kept.filter(|(place, _)| place % 2 == 0 || *place > SNAPSHOTS / 2);
                         server.snapshots = kept.map(|(_, store)| store).collect();

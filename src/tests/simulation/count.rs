@@ -45,8 +45,18 @@ pub(super) fn count_reply(name: &str, reply: &Reply) {
         ("repair", Reply::Waiting { .. }) => "holder in the queue with ticket 0",
         ("lock" | "try lock", Reply::Voted { .. }) => "free lock taken",
         (_, Reply::Gone) => "lease gone",
-        (_, Reply::Voted { outranked: true, .. }) => "outranked",
-        (_, Reply::Voted { owners: Some(_), .. }) => "scan answered",
+        (
+            _,
+            Reply::Voted {
+                outranked: true, ..
+            },
+        ) => "outranked",
+        (
+            _,
+            Reply::Voted {
+                owners: Some(_), ..
+            },
+        ) => "scan answered",
         (_, Reply::Waiting { ahead: None, .. }) => "try refused without a place",
         _ => "other reply",
     });

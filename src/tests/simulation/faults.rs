@@ -46,7 +46,18 @@ pub(super) const HARMLESS: &[&str] = &[
 pub(super) const VOIDING: &[Fault] = &[
     Fault {
         name: FORWARD,
-        voids: &["S1", "S2", "S3", "S5", "F1", "F2", "F4", "L6", "whole lease", "verdicts"],
+        voids: &[
+            "S1",
+            "S2",
+            "S3",
+            "S5",
+            "F1",
+            "F2",
+            "F4",
+            "L6",
+            "whole lease",
+            "verdicts",
+        ],
         why: "Keys expire early, and a restarted node looks older than it is.",
     },
     Fault {
@@ -56,17 +67,47 @@ pub(super) const VOIDING: &[Fault] = &[
     },
     Fault {
         name: RATE,
-        voids: &["S1", "S2", "S3", "S4", "S5", "F2", "L6", "C4", "whole lease"],
+        voids: &[
+            "S1",
+            "S2",
+            "S3",
+            "S4",
+            "S5",
+            "F2",
+            "L6",
+            "C4",
+            "whole lease",
+        ],
         why: "The holder counts on its lease for longer than the nodes keep it.",
     },
     Fault {
         name: FLUSH,
-        voids: &["S1", "S2", "S2 in sequence", "S3", "F1", "F4", "L5", "L6", "whole lease"],
+        voids: &[
+            "S1",
+            "S2",
+            "S2 in sequence",
+            "S3",
+            "F1",
+            "F4",
+            "L5",
+            "L6",
+            "whole lease",
+        ],
         why: "The node loses its data without a restart, so it gets no grace.",
     },
     Fault {
         name: COLD,
-        voids: &["S1", "S2", "S3", "S5", "F1", "F4", "L5", "L6", "whole lease"],
+        voids: &[
+            "S1",
+            "S2",
+            "S3",
+            "S5",
+            "F1",
+            "F4",
+            "L5",
+            "L6",
+            "whole lease",
+        ],
         why: "With `wait_after_cold_start` off, a client that connects afterwards sees a new deployment.",
     },
     Fault {
@@ -91,9 +132,17 @@ pub(super) fn holds(promise: &str, fault: Option<&str>) -> bool {
 pub(super) fn table() -> String {
     let mut table = String::from("| fault | voids | why |\n|---|---|---|\n");
     for Fault { name, voids, why } in VOIDING {
-        let numbered: Vec<_> = voids.iter().copied().filter(|promise| promise.len() == 2).collect();
+        let numbered: Vec<_> = voids
+            .iter()
+            .copied()
+            .filter(|promise| promise.len() == 2)
+            .collect();
         table += &format!("| {name} | {} | {why} |\n", numbered.join(", "));
     }
     table += "\nThese faults void nothing, as long as a majority of the nodes keeps its data:\n\n";
-    table + &HARMLESS.iter().map(|name| format!("- {name}\n")).collect::<String>()
+    table
+        + &HARMLESS
+            .iter()
+            .map(|name| format!("- {name}\n"))
+            .collect::<String>()
 }

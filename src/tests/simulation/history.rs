@@ -83,13 +83,18 @@ impl Settings {
 
     /// The validity of a lease of `ttl`.
     pub(super) fn valid(&self, ttl: Ms) -> Ms {
-        self.period(ttl).saturating_sub(self.period(ttl) * self.drift / 1000 + 2)
+        self.period(ttl)
+            .saturating_sub(self.period(ttl) * self.drift / 1000 + 2)
     }
 
     /// When the client is certain to count a node that started at `started`. Servers report their
     /// uptime in whole seconds.
     pub(super) fn counts_from(&self, started: Ms) -> Ms {
-        if started == 0 { 0 } else { started + self.grace * (1000 + self.drift) / 1000 + 2000 }
+        if started == 0 {
+            0
+        } else {
+            started + self.grace * (1000 + self.drift) / 1000 + 2000
+        }
     }
 
     /// Whether a round trip to a healthy node fits within `node_timeout`, and three times within
@@ -345,7 +350,10 @@ impl History {
 
     /// How many of the two calls are shared.
     pub(super) fn readers(&self, calls: [u16; 2]) -> usize {
-        calls.into_iter().filter(|call| self.call(*call).shared).count()
+        calls
+            .into_iter()
+            .filter(|call| self.call(*call).shared)
+            .count()
     }
 
     /// The settings of the client that made the call.
@@ -361,7 +369,11 @@ impl History {
 
     /// All calls, by number.
     pub(super) fn numbered(&self) -> impl Iterator<Item = (u16, &Call)> {
-        self.calls.iter().enumerate().skip(1).map(|(number, call)| (number as u16, call))
+        self.calls
+            .iter()
+            .enumerate()
+            .skip(1)
+            .map(|(number, call)| (number as u16, call))
     }
 
     /// Builds the index. Call this when the run is over.
@@ -383,8 +395,11 @@ impl History {
         // `FULL` prints all events, not only those of these calls.
         let full = std::env::var("FULL").is_ok();
         let from = if full { 0 } else { from };
-        let told_of: Vec<u16> =
-            if full { self.numbered().map(|(call, _)| call).collect() } else { calls.clone() };
+        let told_of: Vec<u16> = if full {
+            self.numbered().map(|(call, _)| call).collect()
+        } else {
+            calls.clone()
+        };
         for call in &told_of {
             let own = self.own.get(self.call(*call).client);
             let _ = writeln!(told, "  call {call}: {:?}, {own:?}", self.call(*call));

@@ -83,7 +83,12 @@ impl Life {
     pub(super) fn gate(&self, part: Part, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         let mut state = self.state();
         state.gates += 1;
-        Box::pin(Gate { life: self.clone(), part, place: state.gates, task: Some(task) })
+        Box::pin(Gate {
+            life: self.clone(),
+            part,
+            place: state.gates,
+            task: Some(task),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -168,7 +173,9 @@ impl Future for Gate {
         let Some(task) = self.task.as_mut() else {
             return Poll::Ready(());
         };
-        let done = catch_unwind(AssertUnwindSafe(|| within(&life, || task.as_mut().poll(cx))));
+        let done = catch_unwind(AssertUnwindSafe(|| {
+            within(&life, || task.as_mut().poll(cx))
+        }));
         let done = done.unwrap_or_else(|panic| {
             CURRENT.set(None);
             resume_unwind(panic)

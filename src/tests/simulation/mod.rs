@@ -41,8 +41,10 @@ use self::sweep::sweep;
 
 #[test]
 fn simulation_keeps_every_promise() {
-    let faults =
-        faults::VOIDING.iter().map(|fault| fault.name).chain(faults::HARMLESS.iter().copied());
+    let faults = faults::VOIDING
+        .iter()
+        .map(|fault| fault.name)
+        .chain(faults::HARMLESS.iter().copied());
     let expected: Vec<_> = faults.chain(count::EXPECTED.iter().copied()).collect();
     sweep(run::run, 120, &expected);
 }
@@ -57,7 +59,10 @@ fn simulation_replays_a_seed_exactly() {
     for run in [run::run, failovers::run] {
         for seed in 0..4 {
             let history = || format!("{:#?}", run(seed).history);
-            assert!(history() == history(), "seed {seed} ran differently the second time");
+            assert!(
+                history() == history(),
+                "seed {seed} ran differently the second time"
+            );
         }
     }
 }

@@ -51,10 +51,15 @@ fn now() -> Ms {
 /// The program of a client process. It does nothing unless one of the tests below has started it.
 #[tokio::test]
 async fn client_process() {
-    let Ok(urls) = env::var("SIMULATION_NODES") else { return };
+    let Ok(urls) = env::var("SIMULATION_NODES") else {
+        return;
+    };
     // Exit when the parent test closes stdin.
     thread::spawn(|| std::process::exit(std::io::stdin().lines().count() as i32));
-    let builder = FifoRedlock::builder().nodes([urls]).restart_grace(GRACE).address_lag(GRACE / 2);
+    let builder = FifoRedlock::builder()
+        .nodes([urls])
+        .restart_grace(GRACE)
+        .address_lag(GRACE / 2);
     let redlock = builder.wait_after_cold_start(true).connect_lazy().unwrap();
     let (mut network, mut rng) = (Network::new(), SeededRng::new(std::process::id().into()));
     network.clock = Clock::Boot;
@@ -64,7 +69,13 @@ async fn client_process() {
     });
     for _ in 0..12 {
         let worker = Worker::of_every_kind(&sim, 0, &redlock, rng.fork(), &[300, 1000], Ms::MAX);
-        tokio::spawn(Worker { longest_hold: 5, ..worker }.run());
+        tokio::spawn(
+            Worker {
+                longest_hold: 5,
+                ..worker
+            }
+            .run(),
+        );
     }
     tokio::spawn(hold_through_faults(sim.clone(), redlock));
     tokio::spawn(sim.clone().run());
@@ -103,7 +114,11 @@ struct Clients {
 
 impl Clients {
     async fn start(urls: String) -> Self {
-        let mut clients = Self { urls, processes: Vec::new(), leases: Arc::default() };
+        let mut clients = Self {
+            urls,
+            processes: Vec::new(),
+            leases: Arc::default(),
+        };
         clients.processes = (0..PROCESSES).map(|_| clients.spawn()).collect();
         clients.progress().await;
         clients
@@ -114,9 +129,16 @@ impl Clients {
         command
             .args(["processes::client_process", "--nocapture"])
             .env("SIMULATION_NODES", &self.urls);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (process, leases, output) =
-            (child.id(), self.leases.clone(), child.stdout.take().unwrap());
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (process, leases, output) = (
+            child.id(),
+            self.leases.clone(),
+            child.stdout.take().unwrap(),
+        );
         thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 let numbers = line.split(' ').filter_map(|number| number.parse().ok());
@@ -136,13 +158,19 @@ impl Clients {
             let own = leases.range((child.id(), 0)..(child.id(), u64::MAX));
             own.filter(|(_, [.., asked, _, _])| *asked > since).count() >= 10
         };
-        until("the clients are served", || self.processes[1..].iter().all(is_served)).await;
+        until("the clients are served", || {
+            self.processes[1..].iter().all(is_served)
+        })
+        .await;
     }
 
     /// Stops the first client while the others go on, and later replaces it with a new process.
     async fn pause_and_kill_one(&mut self) {
-        let signal =
-            |name| Command::new("kill").args([name, &*self.processes[0].id().to_string()]).status();
+        let signal = |name| {
+            Command::new("kill")
+                .args([name, &*self.processes[0].id().to_string()])
+                .status()
+        };
         signal("-STOP").unwrap();
         self.progress().await;
         signal("-CONT").unwrap();
@@ -155,28 +183,48 @@ impl Clients {
     /// Waits for progress, and validates all leases so far.
     async fn check(&self) {
         self.progress().await;
-        let mut history =
-            History { calls: vec![Call::new(0, 0, Kind::Lock, 0)], ..History::default() };
+        let mut history = History {
+            calls: vec![Call::new(0, 0, Kind::Lock, 0)],
+            ..History::default()
+        };
         let mut notes = Vec::new();
         for [_, resource, shared, weight, token, asked, had, valid] in
             self.leases.lock().unwrap().values().copied()
         {
-            let (number, permits) =
-                (history.calls.len() as u16, (weight > 0).then_some((weight as u32, 2)));
+            let (number, permits) = (
+                history.calls.len() as u16,
+                (weight > 0).then_some((weight as u32, 2)),
+            );
             let call = Call::new(0, resource as usize, Kind::Lock, 0);
-            history.calls.push(Call { shared: shared > 0, permits, asked, ..call });
+            history.calls.push(Call {
+                shared: shared > 0,
+                permits,
+                asked,
+                ..call
+            });
             // Within one millisecond the order is unknown, so it is taken to be that of the tokens.
             notes.push(((had, token, 0), What::Had(number, token)));
-            notes.push(((valid, if valid == had { token } else { 0 }, 1), What::Over(number)));
+            notes.push((
+                (valid, if valid == had { token } else { 0 }, 1),
+                What::Over(number),
+            ));
         }
         notes.sort_by_key(|(order, _)| *order);
-        history.notes = notes.into_iter().map(|((at, ..), what)| Note { at, what }).collect();
+        history.notes = notes
+            .into_iter()
+            .map(|((at, ..), what)| Note { at, what })
+            .collect();
         history.own.push(Settings::default());
         history.close();
         if let Some(found) =
             promises::violations(&history).find(|it| PROMISES.contains(&it.promise))
         {
-            panic!("{}: {}\n{}", found.promise, found.what, history.account(&found));
+            panic!(
+                "{}: {}\n{}",
+                found.promise,
+                found.what,
+                history.account(&found)
+            );
         }
         println!("{} leases", history.calls.len() - 1);
     }
@@ -213,7 +261,12 @@ async fn independent_servers_and_their_clients_are_paused_and_killed() {
 #[tokio::test]
 async fn a_primary_behind_an_address_hands_over_and_crashes() {
     let pair = [(); 2].map(|()| {
-        Server::start_tcp(&["--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "0"])
+        Server::start_tcp(&[
+            "--repl-diskless-sync",
+            "yes",
+            "--repl-diskless-sync-delay",
+            "0",
+        ])
     });
     let ([first, second], address) = (&pair, Proxy::to(&pair[0]));
     second.follow(first).await;
@@ -260,7 +313,13 @@ async fn a_cluster_hands_over_moves_the_hash_slot_and_crashes() {
         let (shard, other) = cluster.shard_of(&record);
         shard.fail_over().await;
         clients.check().await;
-        move_slot(&record, &shard.replica, &other.primary, Duration::from_millis(50)).await;
+        move_slot(
+            &record,
+            &shard.replica,
+            &other.primary,
+            Duration::from_millis(50),
+        )
+        .await;
         clients.check().await;
         cluster.crash(other).await;
         clients.check().await;

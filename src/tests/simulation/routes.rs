@@ -43,7 +43,10 @@ pub(super) struct Route {
 
 /// A link on which a message takes from `least` to `most`.
 pub(super) fn link((least, most): (Ms, Ms)) -> Link {
-    Link { delay: Duration::from_millis(least)..=Duration::from_millis(most), ..Link::default() }
+    Link {
+        delay: Duration::from_millis(least)..=Duration::from_millis(most),
+        ..Link::default()
+    }
 }
 
 impl Route {
@@ -65,8 +68,12 @@ impl Sim {
     /// Notes which of a client's connections have come or gone.
     pub(super) fn look_at_connections(&self, life: &Life) {
         self.with(|world| {
-            let Some(client) = world.lives.iter().position(|it| it == life) else { return };
-            let Some(redlock) = world.clients.get(client).cloned() else { return };
+            let Some(client) = world.lives.iter().position(|it| it == life) else {
+                return;
+            };
+            let Some(redlock) = world.clients.get(client).cloned() else {
+                return;
+            };
             let lacks = world.history.own[client].lacks;
             let servers = (0..world.servers.len()).filter(|server| Some(*server) != lacks);
             for (server, node) in servers.zip(&redlock.client.table.nodes) {
@@ -94,14 +101,22 @@ impl Sim {
 impl World {
     /// For how long the client and the node have both been alive, with all messages on time.
     pub(super) fn healthy_for(&self, client: usize, node: usize) -> Ms {
-        self.routes[client][node].healthy.map_or(0, |since| self.now().saturating_sub(since))
+        self.routes[client][node]
+            .healthy
+            .map_or(0, |since| self.now().saturating_sub(since))
     }
 
     /// Updates the route's health. Call this after anything that may have changed it.
     fn review(&mut self, client: usize, node: usize) {
         let life = &self.lives[client];
         let is_awake = !life.is_dead() && !life.is_paused() && !life.is_starved();
-        let Route { link, sound, connection, healthy, .. } = &self.routes[client][node];
+        let Route {
+            link,
+            sound,
+            connection,
+            healthy,
+            ..
+        } = &self.routes[client][node];
         let is_sound = link.delay.end() <= sound.delay.end()
             && link.loss == 0
             && !link.blocks_commands
@@ -111,9 +126,16 @@ impl World {
         let clear_from = || {
             let state = &mut *self.network.state();
             let arrivals = connections(state, client, node).flat_map(|connection| {
-                connection.commands.iter().map(|(at, _)| *at).chain([connection.last_reply])
+                connection
+                    .commands
+                    .iter()
+                    .map(|(at, _)| *at)
+                    .chain([connection.last_reply])
             });
-            let last = arrivals.filter(|at| *at < Duration::MAX).max().unwrap_or_default();
+            let last = arrivals
+                .filter(|at| *at < Duration::MAX)
+                .max()
+                .unwrap_or_default();
             self.now().max(last.as_micros().div_ceil(1000) as Ms)
         };
         let is_healthy = is_awake && is_sound && connection.is_some();
@@ -136,8 +158,13 @@ impl World {
     ) {
         let route = &mut self.routes[client][node];
         change(&mut route.link);
-        let link = if route.is_new { Link::default() } else { route.link.clone() };
-        self.network.change(|state| *state.link(client, node) = link);
+        let link = if route.is_new {
+            Link::default()
+        } else {
+            route.link.clone()
+        };
+        self.network
+            .change(|state| *state.link(client, node) = link);
         self.review(client, node);
     }
 
@@ -162,11 +189,18 @@ impl World {
                         "reset, command still runs"
                     });
                 }
-                connection.commands.retain(|(_, command)| !is_lost && command.is_some());
-                connection.commands.iter_mut().for_each(|(at, _)| *at = at.saturating_add(later));
+                connection
+                    .commands
+                    .retain(|(_, command)| !is_lost && command.is_some());
+                connection
+                    .commands
+                    .iter_mut()
+                    .for_each(|(at, _)| *at = at.saturating_add(later));
                 // The server may notice much later, and meanwhile sends pushes that nobody reads.
                 let most = self.rng.pick(&[0, NOTICED]);
-                connection.commands.push_back((now + self.rng.millis(most), None));
+                connection
+                    .commands
+                    .push_back((now + self.rng.millis(most), None));
                 if !is_lost && !later.is_zero() {
                     connection.channel = None;
                 }
@@ -179,7 +213,10 @@ impl World {
     pub(super) fn strand(&mut self, client: usize, node: usize) {
         self.network.change(|state| {
             for connection in connections(state, client, node) {
-                connection.commands.iter_mut().for_each(|(at, _)| *at = Duration::MAX);
+                connection
+                    .commands
+                    .iter_mut()
+                    .for_each(|(at, _)| *at = Duration::MAX);
                 (connection.replies, connection.channel) = ([(Duration::ZERO, None)].into(), None);
             }
         });
@@ -206,5 +243,9 @@ pub(super) fn connections(
     server: usize,
 ) -> impl Iterator<Item = &mut Socket> {
     let is_between = move |it: &&mut Socket| (it.host, it.server) == (client, server);
-    state.connections.values_mut().filter(is_between).filter(|connection| connection.is_open)
+    state
+        .connections
+        .values_mut()
+        .filter(is_between)
+        .filter(|connection| connection.is_open)
 }

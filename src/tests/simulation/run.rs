@@ -62,7 +62,12 @@ pub(super) fn run(seed: u64) -> Outcome {
     let readers = SeededRng::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
     let history = in_virtual_time(seed, play(rng, beyond, lists, readers));
     let violations = promises::violations(&history).filter(|it| is_checked(it.promise, beyond));
-    Outcome { violations: violations.collect(), history, counts: count::take(), beyond }
+    Outcome {
+        violations: violations.collect(),
+        history,
+        counts: count::take(),
+        beyond,
+    }
 }
 
 /// Plays a run on a runtime of its own, with the uuids of `seed`.
@@ -102,7 +107,11 @@ async fn play(
     lists: Option<&'static str>,
     readers: u64,
 ) -> History {
-    let nodes = if rng.is(6) { 1 } else { rng.pick(&[3, 3, 3, 5]) };
+    let nodes = if rng.is(6) {
+        1
+    } else {
+        rng.pick(&[3, 3, 3, 5])
+    };
     let nodes = match lists {
         Some(ONE_MORE) => rng.pick(&[3, 4, 5]),
         Some(_) => 4,
@@ -133,13 +142,21 @@ async fn play(
     // A quiet run has no node or network faults, so the promises about healthy nodes are checked
     // throughout.
     let quiet = beyond.is_none() && rng.is(30);
-    let apart = if rng.is(80) { settings.clocks_apart().max(CLOCKS_APART) } else { CLOCKS_APART };
+    let apart = if rng.is(80) {
+        settings.clocks_apart().max(CLOCKS_APART)
+    } else {
+        CLOCKS_APART
+    };
     let network = Network::new();
     let servers = (0..nodes)
         .map(|_| {
             let rate = rng.below(2 * rates + 1) as i64 - rates as i64;
             let apart = 1000 * apart;
-            Server::new(&network, rate, rng.below(apart + 1) as i64 - apart as i64 / 2)
+            Server::new(
+                &network,
+                rate,
+                rng.below(apart + 1) as i64 - apart as i64 / 2,
+            )
         })
         .collect();
     let stage = Stage {
@@ -154,8 +171,9 @@ async fn play(
     let sim = &stage.sim;
     life::WATCHER.set(Some(sim.clone()));
     let observer = sim.clone();
-    *network.tap.lock().unwrap() =
-        Some(Box::new(move |exchange, reply| observer.with(|it| it.observe(exchange, reply))));
+    *network.tap.lock().unwrap() = Some(Box::new(move |exchange, reply| {
+        observer.with(|it| it.observe(exchange, reply))
+    }));
     let agenda = tokio::spawn(sim.clone().run());
     let memory = tokio::spawn(chaos::remember(sim.clone()));
     sleep(Duration::from_millis(START)).await;
@@ -177,10 +195,17 @@ async fn play(
     let resources = rng.between(1, 2);
     // Some ttls exceed the grace.
     let ttls = [100, 150, 400, 1000, 2500, 5000, 10_000];
-    let ttls: Vec<Ms> = ttls.into_iter().filter(|ttl| *ttl <= 4 * stage.settings.grace).collect();
+    let ttls: Vec<Ms> = ttls
+        .into_iter()
+        .filter(|ttl| *ttl <= 4 * stage.settings.grace)
+        .collect();
     // A quiet run flushes a node only while every lease is on all nodes, which it cannot determine
     // for permits.
-    let permits = if quiet { 0 } else { rng.pick(&[0, 0, 0, 20, 100]) };
+    let permits = if quiet {
+        0
+    } else {
+        rng.pick(&[0, 0, 0, 20, 100])
+    };
     let limits = rng.pick::<&[u32]>(&[&[1], &[2], &[2], &[3], &[5], &[1, 2], &[2, 3, 4]]);
     if lists == Some(ONE_MORE) {
         sim.with(|world| world.fault(ONE_MORE, "in this run".into()));
@@ -203,13 +228,17 @@ async fn play(
                 leaked: leaked.clone(),
                 end,
             };
-            workers.push(tokio::spawn(process.life.gate(Part::Callers, Box::pin(worker.run()))));
+            workers.push(tokio::spawn(
+                process.life.gate(Part::Callers, Box::pin(worker.run())),
+            ));
         }
     }
     if rng.is(6) {
         let process = &processes[rng.below(processes.len() as u64) as usize];
         let shuts = shuts_down(process.redlock.clone(), rng.fork(), end - sim.now());
-        workers.push(tokio::spawn(process.life.gate(Part::Callers, Box::pin(shuts))));
+        workers.push(tokio::spawn(
+            process.life.gate(Part::Callers, Box::pin(shuts)),
+        ));
     }
     let beyond = beyond.inspect(|fault| sim.with(|world| world.fault(fault, "in this run".into())));
     // A list of one or two nodes can spare none.
@@ -242,14 +271,25 @@ async fn play(
     leaked.lock().expect("no panic").clear();
     for process in processes.iter().filter(|process| !process.life.is_dead()) {
         // `shut_down` has already checked that this returns.
-        let _ = timeout(Duration::from_secs(60), process.redlock.shutdown(Duration::MAX)).await;
+        let _ = timeout(
+            Duration::from_secs(60),
+            process.redlock.shutdown(Duration::MAX),
+        )
+        .await;
     }
     life::WATCHER.take();
-    drop((processes, sim.with(|world| std::mem::take(&mut world.clients))));
+    drop((
+        processes,
+        sim.with(|world| std::mem::take(&mut world.clients)),
+    ));
     let longest = sim.with(|world| {
         let calls = world.history.calls.iter();
         let longest = calls.map(|call| call.longest).max().unwrap_or(0);
-        let Settings { ephemeral, node_timeout, .. } = world.history.settings;
+        let Settings {
+            ephemeral,
+            node_timeout,
+            ..
+        } = world.history.settings;
         // A queue lasts twice as long as its last place, which may be a holder's. The stale entries
         // of a node that lost its last second expire with the queue.
         2 * longest.max(ephemeral) + ephemeral + 2 * node_timeout + 2000
@@ -258,7 +298,10 @@ async fn play(
     memory.abort();
     stage.tell_residue().await;
     agenda.abort();
-    assert!(agenda.await.is_err_and(|end| end.is_cancelled()), "the agenda has panicked");
+    assert!(
+        agenda.await.is_err_and(|end| end.is_cancelled()),
+        "the agenda has panicked"
+    );
     network.tap.lock().unwrap().take();
     sim.with(|world| std::mem::take(&mut world.history))
 }
@@ -267,8 +310,16 @@ async fn play(
 pub(super) fn start_client(sim: &Sim, client: usize, mut builder: Builder) -> Process {
     let (network, life) = sim.with(|world| (world.network.clone(), world.lives[client].clone()));
     builder.transport = Some(network.transport(client));
-    let connect = || builder.client_name(format!("client {client}")).connect_lazy().unwrap();
-    Process { redlock: life::within(&life, connect), life }
+    let connect = || {
+        builder
+            .client_name(format!("client {client}"))
+            .connect_lazy()
+            .unwrap()
+    };
+    Process {
+        redlock: life::within(&life, connect),
+        life,
+    }
 }
 
 impl Stage {
@@ -278,7 +329,9 @@ impl Stage {
         let trip = base.round_trip();
         let mut settings = Settings {
             ephemeral: rng.pick(&[base.ephemeral, base.ephemeral, 300, 3000, 8000]),
-            node_timeout: rng.pick(&[base.node_timeout, 60, 120, 250, 500]).max(2 * trip),
+            node_timeout: rng
+                .pick(&[base.node_timeout, 60, 120, 250, 500])
+                .max(2 * trip),
             poll: rng.pick(&[base.poll, base.poll, base.poll, base.poll, 10, 300, 5000]),
             drift: rng.pick(&[10, 10, 10, 50, 300, 500]),
             room: rng.pick(&[base.room, base.room, 64]),
@@ -312,7 +365,11 @@ impl Stage {
             let route = |_| Route::new(self.sound.clone(), !world.rng.is(settings.polled));
             let routes = (0..settings.nodes).map(route).collect();
             world.routes.push(routes);
-            world.network.state().hosts.resize_with(world.routes.len(), Host::default);
+            world
+                .network
+                .state()
+                .hosts
+                .resize_with(world.routes.len(), Host::default);
             world.routes.len() - 1
         });
         let millis = Duration::from_millis;
@@ -332,7 +389,8 @@ impl Stage {
             .wait_after_cold_start(false)
             .restart_grace(millis(settings.grace));
         let process = start_client(&self.sim, client, builder);
-        self.sim.with(|world| world.clients.push(process.redlock.clone()));
+        self.sim
+            .with(|world| world.clients.push(process.redlock.clone()));
         process
     }
 
@@ -367,7 +425,10 @@ impl Stage {
             }
             for call in waiting.iter().copied() {
                 let client = world.history.call(call).client;
-                let (ttl, own) = (world.history.call(call).ttl, world.history.settings_of(call));
+                let (ttl, own) = (
+                    world.history.call(call).ttl,
+                    world.history.settings_of(call),
+                );
                 let could = own.answers_in_time(ttl) && own.waits_in_time(ttl);
                 if could && !world.lives[client].is_dead() {
                     world.broken(
@@ -390,12 +451,19 @@ impl Stage {
                 // A shutdown continues even if its future is dropped.
                 let _ = Cut::new(process.redlock.shutdown(Duration::MAX), 1, 0).await;
             }
-            if timeout(Duration::from_secs(60), process.redlock.shutdown(Duration::MAX))
-                .await
-                .is_err()
+            if timeout(
+                Duration::from_secs(60),
+                process.redlock.shutdown(Duration::MAX),
+            )
+            .await
+            .is_err()
             {
                 self.sim.with(|world| {
-                    world.broken("C3", &[], format!("the shutdown of client {client} has no end"))
+                    world.broken(
+                        "C3",
+                        &[],
+                        format!("the shutdown of client {client} has no end"),
+                    )
                 });
             }
             self.sim.look_at_guards();
@@ -438,12 +506,22 @@ impl Stage {
     async fn tell_residue(&self) {
         tokio::task::yield_now().await;
         // Only the agenda's task should be alive; the current future is not a task.
-        let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+        let tasks = tokio::runtime::Handle::current()
+            .metrics()
+            .num_alive_tasks();
         self.sim.with(|world| {
             let now = world.now();
-            let left: Vec<u16> = world.servers.iter().flat_map(|it| it.standing(now)).collect();
+            let left: Vec<u16> = world
+                .servers
+                .iter()
+                .flat_map(|it| it.standing(now))
+                .collect();
             if !left.is_empty() || tasks > 1 || world.servers.iter().any(|it| it.is_used(now)) {
-                world.broken("C1", &left, format!("keys, or some of {tasks} tasks, are left"));
+                world.broken(
+                    "C1",
+                    &left,
+                    format!("keys, or some of {tasks} tasks, are left"),
+                );
             }
         });
     }
@@ -471,5 +549,7 @@ fn is_checked(promise: &str, beyond: Option<&str>) -> bool {
         "F5" | "F7" => &["F1"],
         _ => &[promise],
     };
-    rests_on.iter().all(|promise| faults::holds(promise, beyond))
+    rests_on
+        .iter()
+        .all(|promise| faults::holds(promise, beyond))
 }

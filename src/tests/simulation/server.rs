@@ -40,21 +40,28 @@ struct Asked<'a> {
 
 /// The commands of a call of `scripts/batch.lua`; `None` for any other command.
 fn commands(words: &[String]) -> Option<Vec<Asked<'_>>> {
-    let [command, _, keys, rest @ ..] = words else { return None };
+    let [command, _, keys, rest @ ..] = words else {
+        return None;
+    };
     let (keys, args) = rest.split_at_checked(keys.parse().ok()?)?;
-    let [_, counters, args @ ..] = args else { return None };
+    let [_, counters, args @ ..] = args else {
+        return None;
+    };
     let stride = match &**counters {
         "shared" => 3,
         "own" | "both" => 4,
         _ => return None,
     };
-    let asked = keys.chunks(stride).zip(args.chunks(3)).map(|(keys, args)| Asked {
-        key: &keys[0],
-        name: &args[0],
-        id: &args[1],
-        is_first: !["release", "unlock"].contains(&&*args[0])
-            && args[2].split_whitespace().count() < 5,
-    });
+    let asked = keys
+        .chunks(stride)
+        .zip(args.chunks(3))
+        .map(|(keys, args)| Asked {
+            key: &keys[0],
+            name: &args[0],
+            id: &args[1],
+            is_first: !["release", "unlock"].contains(&&*args[0])
+                && args[2].split_whitespace().count() < 5,
+        });
     (command == "EVALSHA").then(|| asked.collect())
 }
 
@@ -115,7 +122,8 @@ impl Server {
     }
 
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut fake::Server) -> T) -> T {
-        self.network.change(|state| change(&mut state.fleet.servers[self.index]))
+        self.network
+            .change(|state| change(&mut state.fleet.servers[self.index]))
     }
 
     pub(super) fn condition(&self) -> Condition {
@@ -133,7 +141,8 @@ impl Server {
 
     /// Whether `call` has a vote.
     pub(super) fn has_key(&self, resource: usize, call: u16, now: Ms) -> bool {
-        self.key_left(resource, call, now).is_some_and(|left| left > 0)
+        self.key_left(resource, call, now)
+            .is_some_and(|left| left > 0)
     }
 
     /// The time left on the vote of `call`.
@@ -144,8 +153,14 @@ impl Server {
 
     /// The calls that have a vote.
     pub(super) fn holders(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
-        let votes = self.seen.get(&resource).into_iter().flat_map(|seen| &seen.votes);
-        votes.filter(move |(_, (until, _))| *until > self.millis(now)).map(|(call, _)| *call)
+        let votes = self
+            .seen
+            .get(&resource)
+            .into_iter()
+            .flat_map(|seen| &seen.votes);
+        votes
+            .filter(move |(_, (until, _))| *until > self.millis(now))
+            .map(|(call, _)| *call)
     }
 
     /// When `call` got its vote, which may have expired since.
@@ -179,21 +194,30 @@ impl Server {
 
     /// The calls that wait here and whose place has not expired.
     fn live_waiters(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
-        let queued = self.seen.get(&resource).into_iter().flat_map(|seen| &seen.queued);
-        queued.filter(move |(_, (_, end))| *end > self.millis(now)).map(|(call, _)| *call)
+        let queued = self
+            .seen
+            .get(&resource)
+            .into_iter()
+            .flat_map(|seen| &seen.queued);
+        queued
+            .filter(move |(_, (_, end))| *end > self.millis(now))
+            .map(|(call, _)| *call)
     }
 
     /// Runs a command that the node's own scripts do not send.
     pub(super) fn command(&self, now: Ms, words: &[&str]) -> Value {
         let millis = self.millis(now) as i64;
-        self.change(|server| server.store.command(millis, words)).unwrap()
+        self.change(|server| server.store.command(millis, words))
+            .unwrap()
     }
 
     /// Whether it has a lock key or a queue. Counters and the totals of semaphores block nobody.
     pub(super) fn is_used(&self, now: Ms) -> bool {
         let millis = self.millis(now) as i64;
         self.read(|it| {
-            it.store.keys(millis).any(|key| !key.contains(':') || key.ends_with(":queue"))
+            it.store
+                .keys(millis)
+                .any(|key| !key.contains(':') || key.ends_with(":queue"))
         })
     }
 
@@ -202,16 +226,25 @@ impl Server {
     fn see(&self, history: &History, resource: usize, now: Ms) -> Seen {
         let (name, millis) = (format!("r{resource}"), self.millis(now) as i64);
         let is_semaphore = resource >= SEMAPHORES;
-        let keys =
-            if is_semaphore { Resource::semaphore("", &name) } else { Resource::lock("", &name) };
+        let keys = if is_semaphore {
+            Resource::semaphore("", &name)
+        } else {
+            Resource::lock("", &name)
+        };
         let (keys, state) = (keys.unwrap(), self.network.state());
         let store = &state.fleet.servers[self.index].store;
         let [lock, queue, waiters, _] = keys.keys();
-        let (owner, waiters) =
-            (store.get(millis, lock).unwrap(), store.members(millis, waiters).unwrap());
+        let (owner, waiters) = (
+            store.get(millis, lock).unwrap(),
+            store.members(millis, waiters).unwrap(),
+        );
         let is_shared = is_semaphore || owner == Some(SHARED);
-        let shared = waiters.iter().filter(|(score, _)| is_shared && -score > millis);
-        let owner = owner.filter(|_| !is_shared).map(|id| (id, millis + store.ttl(millis, lock)));
+        let shared = waiters
+            .iter()
+            .filter(|(score, _)| is_shared && -score > millis);
+        let owner = owner
+            .filter(|_| !is_shared)
+            .map(|id| (id, millis + store.ttl(millis, lock)));
         let mut seen = Seen::default();
         for (id, until) in shared.rev().map(|(score, id)| (&**id, -score)).chain(owner) {
             if let Some(call) = history.owner(id, resource) {
@@ -226,7 +259,9 @@ impl Server {
         for (ticket, id) in store.members(millis, queue).unwrap() {
             let end = ends.get(&**id).map_or(0, |end| (*end).max(0));
             seen.queued.extend(
-                history.owner(id, resource).map(|call| (call, (*ticket as u64, end as u64))),
+                history
+                    .owner(id, resource)
+                    .map(|call| (call, (*ticket as u64, end as u64))),
             );
         }
         seen
@@ -245,7 +280,15 @@ impl World {
     /// Notes what a command has done to an independent server. May refuse `HELLO`, as some proxies
     /// do.
     pub(super) fn observe(&mut self, exchange: &Exchange, reply: &mut Response) {
-        let (&Exchange { host: client, server: node, sent, .. }, now) = (exchange, self.now());
+        let (
+            &Exchange {
+                host: client,
+                server: node,
+                sent,
+                ..
+            },
+            now,
+        ) = (exchange, self.now());
         if exchange.words[0] == "HELLO" {
             let route = &mut self.routes[client][node];
             route.has_pushes ^= route.connected > 0 && self.rng.is(5);
@@ -253,7 +296,9 @@ impl World {
                 *reply = Err("ERR unknown command".to_owned());
             }
         }
-        let (Some(asked), Ok(reply)) = (commands(&exchange.words), &reply) else { return };
+        let (Some(asked), Ok(reply)) = (commands(&exchange.words), &reply) else {
+            return;
+        };
         let cost = Duration::from_micros(asked.len() as u64 * self.servers[node].cost);
         if !cost.is_zero() {
             // Timers count whole milliseconds, so the server may have been free for most of the
@@ -270,7 +315,16 @@ impl World {
         let (replies, before) = (codec::replies(&answers), self.history.notes.len());
         // By resource: the calls in this batch, and whether each is a newcomer.
         let mut callers: BTreeMap<usize, BTreeMap<u16, bool>> = BTreeMap::new();
-        for (Asked { key, name, id, is_first }, reply) in asked.into_iter().zip(replies) {
+        for (
+            Asked {
+                key,
+                name,
+                id,
+                is_first,
+            },
+            reply,
+        ) in asked.into_iter().zip(replies)
+        {
             let resource = place_of(key);
             let call = self.history.owner(id, resource).unwrap_or(0);
             if *STEPS {
@@ -300,7 +354,11 @@ impl World {
         if took > 2 * self.history.own[client].node_timeout
             && let Some(call) = self.history.notes[before..].iter().find_map(gives)
         {
-            self.broken("S4", &[call], format!("node {node} obeyed a command after {took} ms"));
+            self.broken(
+                "S4",
+                &[call],
+                format!("node {node} obeyed a command after {took} ms"),
+            );
         }
     }
 
@@ -334,7 +392,10 @@ impl World {
         let (now, by) = (self.now(), callers.first().copied());
         let server = &mut self.servers[node];
         let (millis, new) = (server.millis(now), server.see(&self.history, resource, now));
-        let old = server.seen.insert(resource, new.clone()).unwrap_or_default();
+        let old = server
+            .seen
+            .insert(resource, new.clone())
+            .unwrap_or_default();
         let up_since = server.started;
         let mut notes = Vec::new();
         let stands = |call: u16| new.votes.contains_key(&call) || new.queued.contains_key(&call);
@@ -354,9 +415,11 @@ impl World {
                     Some(Out::Forgot)
                 }
                 _ if callers.contains(&call) => Some(Out::Own),
-                _ if until <= millis => {
-                    Some(Out::Expired { vote, ago: millis - until, healthy: 0 })
-                }
+                _ if until <= millis => Some(Out::Expired {
+                    vote,
+                    ago: millis - until,
+                    healthy: 0,
+                }),
                 // An odd expiry says that the client listens.
                 _ if !vote
                     && until % 2 == 1
@@ -371,14 +434,22 @@ impl World {
                     Some(Out::Unheard)
                 }
                 Some(by) => {
-                    let how = if vote { "took its vote" } else { "threw it out of the queue" };
+                    let how = if vote {
+                        "took its vote"
+                    } else {
+                        "threw it out of the queue"
+                    };
                     notes.push(harmed(by, call, how));
                     None
                 }
             };
             notes.extend(why.map(|why| What::Out { call, node, why }));
         };
-        for (&call, &(until, _)) in old.votes.iter().filter(|(it, _)| !new.votes.contains_key(it)) {
+        for (&call, &(until, _)) in old
+            .votes
+            .iter()
+            .filter(|(it, _)| !new.votes.contains_key(it))
+        {
             if !stands(call) {
                 gone(server, call, until, true);
             } else if by.is_none() {
@@ -402,7 +473,11 @@ impl World {
             }
             let same = before.filter(|until| *until > millis);
             if same.is_none() {
-                notes.push(What::Votes { call, node, up_since });
+                notes.push(What::Votes {
+                    call,
+                    node,
+                    up_since,
+                });
             }
             if let Some(ended) = same
                 && until < ended
@@ -418,30 +493,53 @@ impl World {
             }
         }
         for (call, (ticket, _)) in &new.queued {
-            if old.queued.get(call).is_none_or(|(before, _)| before != ticket) {
-                notes.push(What::Queues { call: *call, node, ticket: *ticket });
+            if old
+                .queued
+                .get(call)
+                .is_none_or(|(before, _)| before != ticket)
+            {
+                notes.push(What::Queues {
+                    call: *call,
+                    node,
+                    ticket: *ticket,
+                });
             }
         }
         // A vote may have expired before it was given again.
         let expired = old.votes.iter().filter(|(_, (until, _))| *until <= millis);
         for (&call, &(until, _)) in expired.filter(|(call, _)| stands(**call)) {
-            let why = Out::Expired { vote: true, ago: millis - until, healthy: 0 };
+            let why = Out::Expired {
+                vote: true,
+                ago: millis - until,
+                healthy: 0,
+            };
             notes.insert(0, What::Out { call, node, why });
         }
         // A place may also have expired before its waiter came back. The waiters behind it may have
         // passed in between.
         let expired = old.queued.iter().filter(|(_, (_, until))| *until <= millis);
         for (&call, &(_, until)) in expired {
-            if let Some(&(ticket, _)) =
-                new.queued.get(&call).filter(|(_, now_until)| *now_until > until)
+            if let Some(&(ticket, _)) = new
+                .queued
+                .get(&call)
+                .filter(|(_, now_until)| *now_until > until)
             {
-                let why = Out::Expired { vote: false, ago: millis - until, healthy: 0 };
+                let why = Out::Expired {
+                    vote: false,
+                    ago: millis - until,
+                    healthy: 0,
+                };
                 notes.insert(0, What::Out { call, node, why });
                 notes.push(What::Queues { call, node, ticket });
             }
         }
         for mut note in notes {
-            if let What::Out { call, why: Out::Expired { healthy, .. }, .. } = &mut note {
+            if let What::Out {
+                call,
+                why: Out::Expired { healthy, .. },
+                ..
+            } = &mut note
+            {
                 *healthy = self.healthy_for(self.history.call(*call).client, node);
             }
             self.note(note);

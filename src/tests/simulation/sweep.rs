@@ -39,7 +39,11 @@ enum Outlook {
 /// Runs the seeds that the environment selects, or else the first [`SEEDS`]. Every `expected` case
 /// must occur in a sweep of at least `enough` seeds. Panics if the outcome is not as expected.
 pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
-    let number = |name: &str| std::env::var(name).ok().map(|number| number.parse().unwrap());
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|number| number.parse().unwrap())
+    };
     let first = number("SEED");
     let many = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
     let first = first.unwrap_or(0);
@@ -48,7 +52,10 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
     let outlook = std::env::var("BROKEN").map_or(Outlook::Keeps, Outlook::Breaks);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let (sender, outcomes) = mpsc::sync_channel(threads);
-    let (next, stop) = (Arc::new(AtomicU64::new(seeds.start)), Arc::new(AtomicBool::new(false)));
+    let (next, stop) = (
+        Arc::new(AtomicU64::new(seeds.start)),
+        Arc::new(AtomicBool::new(false)),
+    );
     let in_flight: Arc<Mutex<BTreeSet<u64>>> = Arc::default();
     for _ in 0..threads {
         let (sender, next, stop) = (sender.clone(), next.clone(), stop.clone());
@@ -60,9 +67,15 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
                 if seed >= end {
                     return;
                 }
-                in_flight.lock().unwrap_or_else(PoisonError::into_inner).insert(seed);
+                in_flight
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .insert(seed);
                 let outcome = catch_unwind(|| run(seed)).ok();
-                in_flight.lock().unwrap_or_else(PoisonError::into_inner).remove(&seed);
+                in_flight
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .remove(&seed);
                 if sender.send((seed, outcome)).is_err() {
                     return;
                 }
@@ -129,23 +142,39 @@ impl Tally {
         found.sort_by_key(|it| (it.promise, it.at));
         for same in found.chunk_by(|one, other| one.promise == other.promise) {
             self.broken.entry(same[0].promise).or_default().insert(seed);
-            self.bad.entry(seed).or_default().push(tell(seed, &outcome, same[0], same.len()));
+            self.bad
+                .entry(seed)
+                .or_default()
+                .push(tell(seed, &outcome, same[0], same.len()));
         }
     }
 
     fn expect_kept(&self, seeds: &Range<u64>, enough: u64, expected: &[&str]) {
-        println!("{} calls, {} acquisitions over seeds {seeds:?}", self.calls, self.acquisitions);
+        println!(
+            "{} calls, {} acquisitions over seeds {seeds:?}",
+            self.calls, self.acquisitions
+        );
         println!("digest of the histories: {:016x}", self.digest);
         for (what, times) in &self.counts {
             println!("{times:>9}  {what}");
         }
         self.tell_violations();
-        let never: Vec<_> =
-            expected.iter().filter(|what| !self.counts.contains_key(**what)).collect();
+        let never: Vec<_> = expected
+            .iter()
+            .filter(|what| !self.counts.contains_key(**what))
+            .collect();
         println!("never occurred: {never:?}");
-        assert!(self.bad.is_empty(), "broken in {} seeds\n{}", self.bad.len(), self.which());
+        assert!(
+            self.bad.is_empty(),
+            "broken in {} seeds\n{}",
+            self.bad.len(),
+            self.which()
+        );
         if self.runs >= enough {
-            assert!(never.is_empty(), "never occurred, so nothing of it was tested: {never:#?}");
+            assert!(
+                never.is_empty(),
+                "never occurred, so nothing of it was tested: {never:#?}"
+            );
         }
     }
 
@@ -156,7 +185,11 @@ impl Tally {
             self.runs,
             self.which()
         );
-        println!("CAUGHT by {promise} after {} runs; in all\n{}", self.runs, self.which());
+        println!(
+            "CAUGHT by {promise} after {} runs; in all\n{}",
+            self.runs,
+            self.which()
+        );
     }
 
     /// Which promises were broken, in how many runs, and the first of them.
@@ -169,7 +202,9 @@ impl Tally {
     }
 
     fn tell_violations(&self) {
-        let most = std::env::var("TOLD").ok().and_then(|most| most.parse().ok());
+        let most = std::env::var("TOLD")
+            .ok()
+            .and_then(|most| most.parse().ok());
         for (_, told) in self.bad.iter().take(most.unwrap_or(TOLD)) {
             println!("{}", told.concat());
         }
@@ -177,8 +212,13 @@ impl Tally {
 }
 
 fn tell(seed: u64, outcome: &Outcome, violation: &Violation, times: usize) -> String {
-    let Violation { promise, at, what, .. } = violation;
-    let beside = outcome.beyond.map(|fault| format!(", beside: {fault}")).unwrap_or_default();
+    let Violation {
+        promise, at, what, ..
+    } = violation;
+    let beside = outcome
+        .beyond
+        .map(|fault| format!(", beside: {fault}"))
+        .unwrap_or_default();
     let account = outcome.history.account(violation);
     format!(
         "\n{promise} broken in seed {seed} at {at} ms ({times} times{beside}): {what}\n{account}"

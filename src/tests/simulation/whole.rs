@@ -62,14 +62,17 @@ impl World {
                 if !due || call.limited || every > call.ttl / 3 + 1 {
                     return;
                 }
-                call.ttl.saturating_sub(call.ttl / 50 + every + few + call.lag)
+                call.ttl
+                    .saturating_sub(call.ttl / 50 + every + few + call.lag)
             }
         };
         for node in 0..self.servers.len() {
             let server = &self.servers[node];
             let meddled = server.meddled.is_some_and(|meddled| {
                 // The holder finds out at its next renewal.
-                let known = call.knows_after().map(|duration| meddled + duration + 2 * few);
+                let known = call
+                    .knows_after()
+                    .map(|duration| meddled + duration + 2 * few);
                 meddled >= call.asked && known.is_none_or(|known| now < known)
             });
             // A rival that got the vote meanwhile gives it back on its next request.
@@ -134,13 +137,17 @@ impl World {
         let few = self.history.settings.few();
         let owed = |call: u16| {
             let it = self.history.call(call);
-            let meddled = self.servers.iter().filter_map(|server| server.meddled).max();
+            let meddled = self
+                .servers
+                .iter()
+                .filter_map(|server| server.meddled)
+                .max();
             // A holder finds out at its next renewal, or never if it does not renew.
             let known = match meddled.filter(|meddled| *meddled >= it.asked) {
                 None => true,
-                Some(meddled) => {
-                    it.knows_after().is_some_and(|duration| meddled + duration + 2 * few < now)
-                }
+                Some(meddled) => it
+                    .knows_after()
+                    .is_some_and(|duration| meddled + duration + 2 * few < now),
             };
             known && it.had.is_some_and(|had| had + few < now)
         };
@@ -149,7 +156,10 @@ impl World {
         resources.sort_unstable();
         resources.dedup();
         resources.into_iter().all(|resource| {
-            let holders = self.servers.iter().map(|server| server.holders(resource, now));
+            let holders = self
+                .servers
+                .iter()
+                .map(|server| server.holders(resource, now));
             let holders: Vec<Vec<u16>> = holders.map(Iterator::collect).collect();
             // No other lease can begin while a writer has its guard.
             let out = |call: &u16| self.is_out(*call) && !self.history.call(*call).shared;

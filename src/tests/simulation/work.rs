@@ -100,9 +100,17 @@ impl Worker {
     fn call(&mut self, kind: Kind, ttl: Ms) -> (u16, LockRequest) {
         let resource = self.rng.below(self.resources) as usize;
         let shared = self.reads();
-        let call = Call { shared, ..Call::new(self.client, resource, kind, ttl) };
-        let lock = self.redlock.lock(format!("r{resource}"), Duration::from_millis(ttl));
-        (self.sim.with(|world| world.call(call)), if shared { lock.shared() } else { lock })
+        let call = Call {
+            shared,
+            ..Call::new(self.client, resource, kind, ttl)
+        };
+        let lock = self
+            .redlock
+            .lock(format!("r{resource}"), Duration::from_millis(ttl));
+        (
+            self.sim.with(|world| world.call(call)),
+            if shared { lock.shared() } else { lock },
+        )
     }
 
     fn reads(&mut self) -> bool {
@@ -112,11 +120,21 @@ impl Worker {
     /// Requests permits in one of three ways, and holds them like a lock.
     async fn permit(&mut self, ttl: Ms) {
         let limit = self.rng.pick(self.limits);
-        let weight = if self.rng.is(70) { 1 } else { self.rng.between(1, limit.into()) as u32 };
-        let kind = self.rng.pick(&[Kind::TryLock, Kind::Enqueue, Kind::Lock, Kind::Lock]);
+        let weight = if self.rng.is(70) {
+            1
+        } else {
+            self.rng.between(1, limit.into()) as u32
+        };
+        let kind = self
+            .rng
+            .pick(&[Kind::TryLock, Kind::Enqueue, Kind::Lock, Kind::Lock]);
         let call = Call::new(self.client, SEMAPHORES, kind, ttl);
         let call = self.sim.with(|world| {
-            world.call(Call { shared: true, permits: Some((weight, limit)), ..call })
+            world.call(Call {
+                shared: true,
+                permits: Some((weight, limit)),
+                ..call
+            })
         });
         let semaphore = self.redlock.semaphore(format!("r{SEMAPHORES}"), limit);
         let mut request = semaphore.acquire_many(weight, Duration::from_millis(ttl));
@@ -167,7 +185,11 @@ impl Worker {
             lock = lock.auto_extend(false);
             self.sim.changes(call, |it| it.renews = None);
         }
-        let longest = if self.rng.is(20) { Some(self.rng.between(50, 3000)) } else { None };
+        let longest = if self.rng.is(20) {
+            Some(self.rng.between(50, 3000))
+        } else {
+            None
+        };
         if let Some(longest) = longest {
             lock = lock.max_hold(Duration::from_millis(longest));
             self.sim.changes(call, |it| it.limited = true);
@@ -184,7 +206,13 @@ impl Worker {
         let (resources, shared) = (0..self.resources as usize, self.reads());
         let calls = resources.clone().map(|resource| {
             let call = Call::new(self.client, resource, Kind::Lock, ttl);
-            self.sim.with(|world| world.call(Call { several: true, shared, ..call }))
+            self.sim.with(|world| {
+                world.call(Call {
+                    several: true,
+                    shared,
+                    ..call
+                })
+            })
         });
         let calls: Vec<u16> = calls.collect();
         let names = resources.map(|resource| format!("r{resource}"));
@@ -201,7 +229,9 @@ impl Worker {
                 let pause = self.rng.millis(500);
                 sleep(pause).await;
                 self.sim.look_at_guards();
-                calls.iter().for_each(|call| self.sim.note(What::Releases(*call)));
+                calls
+                    .iter()
+                    .for_each(|call| self.sim.note(What::Releases(*call)));
             }
             Some(Err(error)) => calls.iter().for_each(|call| self.fails(*call, &error)),
             None => {}
@@ -356,8 +386,16 @@ impl Worker {
         asked: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
         let call = calls[0];
-        let polls = if self.rng.is(20) { self.rng.between(1, 8) } else { u64::MAX };
-        let patience = if self.rng.is(15) { self.rng.below(4000) } else { 1_000_000 };
+        let polls = if self.rng.is(20) {
+            self.rng.between(1, 8)
+        } else {
+            u64::MAX
+        };
+        let patience = if self.rng.is(15) {
+            self.rng.below(4000)
+        } else {
+            1_000_000
+        };
         let mut asked = asked.boxed();
         self.note_all(calls, What::Asks);
         let outcome = {
@@ -434,7 +472,11 @@ impl Worker {
             self.watch(call, &guard);
         }
         let mut kept: Kept = Vec::new();
-        let holds = self.rng.clone().pick(&[0, 0, 5, 50, 50, 300, 4000]).min(self.longest_hold);
+        let holds = self
+            .rng
+            .clone()
+            .pick(&[0, 0, 5, 50, 50, 300, 4000])
+            .min(self.longest_hold);
         let until = self.sim.now() + self.rng.below(holds + 1);
         while self.sim.now() < until && guard.is_held() {
             let most = self.rng.pick(&[5, 50, 4000]);
@@ -509,7 +551,10 @@ impl Worker {
             4 | 5 => {
                 let left = guard.remaining().as_millis() as Ms;
                 guard.set_auto_extend(true);
-                if self.sim.with(|world| world.history.call(call).renews.is_none()) {
+                if self
+                    .sim
+                    .with(|world| world.history.call(call).renews.is_none())
+                {
                     self.sim.changes(call, |it| {
                         // There may not be time for the first renewal.
                         it.limited |= left < 500;
@@ -573,7 +618,11 @@ pub(super) struct Cut<F> {
 
 impl<F: Future> Cut<F> {
     pub(super) fn new(future: F, polls: u64, call: u16) -> Self {
-        Self { future: Box::pin(future), polls, call }
+        Self {
+            future: Box::pin(future),
+            polls,
+            call,
+        }
     }
 }
 

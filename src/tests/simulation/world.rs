@@ -75,7 +75,11 @@ impl Sim {
         servers: Vec<Server>,
     ) -> Self {
         let nobody = Call::new(usize::MAX, usize::MAX, Kind::Lock, 0);
-        let history = History { settings, calls: vec![nobody], ..History::default() };
+        let history = History {
+            settings,
+            calls: vec![nobody],
+            ..History::default()
+        };
         Self(Arc::new(Shared {
             world: Mutex::new(World {
                 clock: network.clock,
@@ -122,8 +126,10 @@ impl Sim {
             let (clock, next) = {
                 let mut world = self.world();
                 let now = world.now();
-                while let Some(entry) =
-                    world.agenda.first_entry().filter(|entry| entry.key().0 <= now)
+                while let Some(entry) = world
+                    .agenda
+                    .first_entry()
+                    .filter(|entry| entry.key().0 <= now)
                 {
                     entry.remove()(&mut world);
                 }
@@ -239,7 +245,10 @@ impl Sim {
     pub(super) fn follow_all(&self, calls: &[u16], guard: LockGuard) -> Vec<Arc<LockGuard>> {
         let guards: Vec<_> = guard.split().map(Arc::new).collect();
         assert_eq!(calls.len(), guards.len());
-        calls.iter().zip(&guards).for_each(|(call, guard)| self.follow(*call, guard));
+        calls
+            .iter()
+            .zip(&guards)
+            .for_each(|(call, guard)| self.follow(*call, guard));
         guards
     }
 
@@ -260,7 +269,9 @@ impl Sim {
             redlock.client.table.for_each(|request, cx| {
                 let (resource, kind) = (place_of(request.resource().name()), request.id().kind());
                 let nodes = (0..world.servers.len()).filter(|node| Some(*node) != lacks);
-                let nodes = nodes.enumerate().filter(|(index, _)| request.counts(*index, cx.now));
+                let nodes = nodes
+                    .enumerate()
+                    .filter(|(index, _)| request.counts(*index, cx.now));
                 if !request.resource().is_semaphore() {
                     let id = request.id().text();
                     counted.extend(
@@ -379,7 +390,11 @@ impl World {
             }
             let runs = !life.is_dead() && !life.is_paused();
             if runs && world.watched.get(&call) == Some(&false) {
-                world.broken("S3", &[call], "`lost()` did not tell of the end in time".into());
+                world.broken(
+                    "S3",
+                    &[call],
+                    "`lost()` did not tell of the end in time".into(),
+                );
             }
         });
     }
@@ -389,8 +404,10 @@ impl World {
     fn check_released(&mut self, call: u16) {
         let (resource, now) = (self.history.call(call).resource, self.now());
         let has = |it: &&Server| it.has_key(resource, call, now) && !it.restored.contains(&call);
-        let (has, settings) =
-            (self.servers.iter().filter(has).count(), self.history.settings_of(call));
+        let (has, settings) = (
+            self.servers.iter().filter(has).count(),
+            self.history.settings_of(call),
+        );
         if settings.listed() - has < settings.quorum {
             self.broken(
                 "C3",

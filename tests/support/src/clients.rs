@@ -32,12 +32,17 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 /// Starts `count` servers at once, so that clients see a new deployment even on a busy machine.
 pub fn servers(count: usize) -> Vec<Server> {
     let starting: Vec<_> = (0..count).map(|_| thread::spawn(Server::start)).collect();
-    starting.into_iter().map(|server| server.join().expect("it starts")).collect()
+    starting
+        .into_iter()
+        .map(|server| server.join().expect("it starts"))
+        .collect()
 }
 
 /// A builder without nodes that sets no bounds on waiting.
 pub fn patient() -> Builder {
-    FifoRedlock::builder().fifo_retry_count(None).fifo_queue_length(None)
+    FifoRedlock::builder()
+        .fifo_retry_count(None)
+        .fifo_queue_length(None)
 }
 
 /// Like [`patient`], with `servers` as its nodes.
@@ -72,7 +77,11 @@ pub async fn connect(builder: Builder) -> FifoRedlock {
 
 /// Whether every node of this client can vote.
 pub fn all_vote(redlock: &FifoRedlock) -> bool {
-    redlock.health().nodes().iter().all(|node| node.problem().is_none())
+    redlock
+        .health()
+        .nodes()
+        .iter()
+        .all(|node| node.problem().is_none())
 }
 
 /// Why each node failed, in a call that must have found no quorum.
@@ -125,7 +134,8 @@ fn waiting_for(server: &Server, name: &str) -> i64 {
 /// All keys on the servers, except counters.
 pub fn left(servers: &[Server]) -> Vec<String> {
     let keys = servers.iter().flat_map(Server::keys);
-    keys.filter(|key| !key.ends_with(":redlock-fifo:seq")).collect()
+    keys.filter(|key| !key.ends_with(":redlock-fifo:seq"))
+        .collect()
 }
 
 /// Waits until the queue of `r` has this length on all servers.
@@ -135,8 +145,10 @@ pub async fn until_in_queue(servers: &[Server], length: i64) {
 
 /// Like [`until_in_queue`], for any name.
 pub async fn until_in_queue_for(servers: &[Server], name: &str, length: i64) {
-    until("all are in the queue", || servers.iter().all(|it| waiting_for(it, name) == length))
-        .await;
+    until("all are in the queue", || {
+        servers.iter().all(|it| waiting_for(it, name) == length)
+    })
+    .await;
 }
 
 /// Awaits something that must happen.
@@ -158,8 +170,16 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 /// A command that runs one of the test's package's examples, which `cargo test` has built.
 pub fn example(name: &str) -> std::process::Command {
     let test = std::env::current_exe().expect("a path");
-    let program = test.ancestors().nth(2).expect("a target folder").join("examples").join(name);
-    assert!(program.exists(), "{program:?} is missing; `cargo test --test` builds no examples");
+    let program = test
+        .ancestors()
+        .nth(2)
+        .expect("a target folder")
+        .join("examples")
+        .join(name);
+    assert!(
+        program.exists(),
+        "{program:?} is missing; `cargo test --test` builds no examples"
+    );
 
     let mut command = std::process::Command::new(program);
     command.env_clear();

@@ -47,18 +47,30 @@ impl Cluster {
                 let slots = index / 2 * HASH_SLOTS / count..(index / 2 + 1) * HASH_SLOTS / count;
                 let slots: Vec<_> = slots.map(|slot| slot.to_string()).collect();
                 let slots = slots.iter().map(String::as_str);
-                server.command(&Vec::from_iter(["CLUSTER", "ADDSLOTS"].into_iter().chain(slots)));
+                server.command(&Vec::from_iter(
+                    ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots),
+                ));
             }
             for earlier in &members[..index] {
                 earlier.run(&format!("CLUSTER MEET 127.0.0.1 {}", server.port()));
             }
         }
         let mut members = members.into_iter();
-        let shard = || Some(Shard { primary: members.next()?, replica: members.next()? });
-        let cluster = Self { shards: std::iter::from_fn(shard).collect() };
+        let shard = || {
+            Some(Shard {
+                primary: members.next()?,
+                replica: members.next()?,
+            })
+        };
+        let cluster = Self {
+            shards: std::iter::from_fn(shard).collect(),
+        };
         for Shard { primary, replica } in &cluster.shards {
             let primary = id(primary);
-            until("a replica knows its primary", || nodes(replica).contains(&primary)).await;
+            until("a replica knows its primary", || {
+                nodes(replica).contains(&primary)
+            })
+            .await;
             replica.command(&["CLUSTER", "REPLICATE", &primary]);
         }
         for shard in &cluster.shards {
@@ -66,39 +78,57 @@ impl Cluster {
         }
         let is_formed = |member: &Server| {
             let nodes = nodes(member);
-            [nodes.matches("master").count(), nodes.matches("slave").count()] == [count; 2]
+            [
+                nodes.matches("master").count(),
+                nodes.matches("slave").count(),
+            ] == [count; 2]
                 && !nodes.contains("fail")
-                && member.text(&["CLUSTER", "INFO"]).contains("cluster_state:ok")
+                && member
+                    .text(&["CLUSTER", "INFO"])
+                    .contains("cluster_state:ok")
         };
         until("the cluster is formed", || cluster.members().all(is_formed)).await;
-        cluster.members().for_each(|member| set(member, "cluster-node-timeout", CALM));
+        cluster
+            .members()
+            .for_each(|member| set(member, "cluster-node-timeout", CALM));
         cluster
     }
 
     pub fn members(&self) -> impl Iterator<Item = &Server> {
-        self.shards.iter().flat_map(|shard| [&shard.primary, &shard.replica])
+        self.shards
+            .iter()
+            .flat_map(|shard| [&shard.primary, &shard.replica])
     }
 
     /// The shard that had `key` at first, and the one after it.
     pub fn shard_of(&self, key: &str) -> (&Shard, &Shard) {
         let (slot, count) = (hash_slot(&self.shards[0].primary, key), self.shards.len());
-        let index = (0..count).rfind(|index| index * HASH_SLOTS / count <= slot).unwrap();
+        let index = (0..count)
+            .rfind(|index| index * HASH_SLOTS / count <= slot)
+            .unwrap();
         (&self.shards[index], &self.shards[(index + 1) % count])
     }
 
     /// The key of the term record, once a client with one partition has connected.
     pub fn record(&self) -> String {
         let mut keys = self.shards.iter().flat_map(|shard| shard.primary.keys());
-        keys.find(|key| key.ends_with(":redlock-fifo:term")).unwrap()
+        keys.find(|key| key.ends_with(":redlock-fifo:term"))
+            .unwrap()
     }
 
     /// Kills the primary of `shard`, and waits until the cluster has elected its replica.
     pub async fn crash(&self, shard: &Shard) {
-        let survivors = || self.members().filter(|member| member.port() != shard.primary.port());
+        let survivors = || {
+            self.members()
+                .filter(|member| member.port() != shard.primary.port())
+        };
         set(&shard.replica, "cluster-replica-no-failover", "no");
         shard.primary.kill();
         survivors().for_each(|member| set(member, "cluster-node-timeout", ALERT));
-        until("the replica is elected", || shard.replica.info("role") == "master").await;
+        until("the replica is elected", || {
+            shard.replica.info("role") == "master"
+        })
+        .await;
         survivors().for_each(|member| set(member, "cluster-node-timeout", CALM));
     }
 }
@@ -122,7 +152,10 @@ pub fn begin_move(key: &str, from: &Server, to: &Server) {
 pub async fn move_slot(key: &str, from: &Server, to: &Server, pause: Duration) {
     let (slot, target) = (hash_slot(from, key).to_string(), to.port().to_string());
     let is_primary = |line: &str| line.starts_with(&id(from)) && line.contains("master");
-    until("the news of a failover has spread", || nodes(to).lines().any(is_primary)).await;
+    until("the news of a failover has spread", || {
+        nodes(to).lines().any(is_primary)
+    })
+    .await;
     begin_move(key, from, to);
     let batch = if pause.is_zero() { "1000" } else { "1" };
     loop {
@@ -132,7 +165,9 @@ pub async fn move_slot(key: &str, from: &Server, to: &Server, pause: Duration) {
             break;
         }
         let migrate = ["MIGRATE", "127.0.0.1", &target, "", "0", "60000", "KEYS"];
-        from.command(&Vec::from_iter(migrate.into_iter().chain(keys.iter().map(String::as_str))));
+        from.command(&Vec::from_iter(
+            migrate.into_iter().chain(keys.iter().map(String::as_str)),
+        ));
         sleep(pause).await;
     }
     for member in [to, from] {
@@ -141,7 +176,10 @@ pub async fn move_slot(key: &str, from: &Server, to: &Server, pause: Duration) {
 }
 
 fn hash_slot(member: &Server, key: &str) -> usize {
-    member.number(&["CLUSTER", "KEYSLOT", key]).try_into().unwrap()
+    member
+        .number(&["CLUSTER", "KEYSLOT", key])
+        .try_into()
+        .unwrap()
 }
 
 fn id(member: &Server) -> String {

@@ -119,7 +119,10 @@ impl Subscriber for Listener {
     fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut told = Logged { level: event.metadata().level().to_string(), ..Logged::default() };
+        let mut told = Logged {
+            level: event.metadata().level().to_string(),
+            ..Logged::default()
+        };
         event.record(&mut told);
         self.0.lock().unwrap().push(told);
     }
@@ -165,7 +168,9 @@ pub fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'static str>)
     let rows = PAGE.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| ")?.split(" |");
         let (level, event, fields) = (cells.next()?, cells.next()?, cells.next()?);
-        let level = ["ERROR", "WARN", "INFO"].into_iter().find(|&known| known == level)?;
+        let level = ["ERROR", "WARN", "INFO"]
+            .into_iter()
+            .find(|&known| known == level)?;
         let mut fields: BTreeSet<_> = code(fields).into_iter().collect();
         if event.contains('●') {
             fields.extend(["lock", "holder_id", "ticket"]);
@@ -181,7 +186,9 @@ pub fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'static str>)
 
 fn assert_listed(told: &Logged) {
     let listed = listed();
-    let (level, fields) = listed.get(told.name()).unwrap_or_else(|| panic!("not listed: {told:?}"));
+    let (level, fields) = listed
+        .get(told.name())
+        .unwrap_or_else(|| panic!("not listed: {told:?}"));
     assert_eq!(told.level, *level, "{told:?}");
     for field in told.fields.keys() {
         assert!(fields.contains(field), "{field} is not listed: {told:?}");

@@ -35,13 +35,18 @@ impl Proxy {
     /// A proxy that passes everything on to `server`.
     pub fn to(server: &Server) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy = Self { port: listener.local_addr().unwrap().port(), shared: Arc::default() };
+        let proxy = Self {
+            port: listener.local_addr().unwrap().port(),
+            shared: Arc::default(),
+        };
         proxy.point_to(&[server]);
         let shared = proxy.shared.clone();
         thread::spawn(move || {
             for (index, client) in listener.incoming().flatten().enumerate() {
                 let targets = shared.0.lock().unwrap().targets.clone();
-                let Some(target) = targets.iter().cycle().nth(index).cloned() else { return };
+                let Some(target) = targets.iter().cycle().nth(index).cloned() else {
+                    return;
+                };
                 let shared = shared.clone();
                 thread::spawn(move || {
                     let _ = forward(&client, target, &shared);
@@ -55,8 +60,10 @@ impl Proxy {
     /// A proxy that replaces each command that begins with `words`. For example, `ECHO` makes up a
     /// reply.
     pub fn replacing(server: &Server, words: &'static [&str], with: &[&str]) -> Self {
-        let (proxy, with) =
-            (Self::to(server), Vec::from_iter(with.iter().map(|it| it.to_string())));
+        let (proxy, with) = (
+            Self::to(server),
+            Vec::from_iter(with.iter().map(|it| it.to_string())),
+        );
         let rewrite = move |command: &mut Vec<String>| {
             if command.iter().take(words.len()).eq(words) {
                 command.clone_from(&with);
@@ -116,8 +123,11 @@ fn forward(
     let (mut parser, mut commands) = (redis::Parser::new(), BufReader::new(client));
     while let Ok(command) = parser.parse_value(&mut commands) {
         let mut words: Vec<String> = redis::from_redis_value(command).map_err(io::Error::other)?;
-        let settings =
-            shared.1.wait_while(shared.0.lock().unwrap(), |it| it.is_blocked).unwrap().clone();
+        let settings = shared
+            .1
+            .wait_while(shared.0.lock().unwrap(), |it| it.is_blocked)
+            .unwrap()
+            .clone();
         settings.rewrite.inspect(|rewrite| rewrite(&mut words));
         thread::sleep(settings.delay);
         if !words.is_empty() {

@@ -72,11 +72,23 @@ impl Recorded {
     }
 
     fn entry(&self, key: &Key) -> Arc<Entry> {
-        let labels = key.labels().map(|label| format!("{}={}", label.key(), label.value()));
+        let labels = key
+            .labels()
+            .map(|label| format!("{}={}", label.key(), label.value()));
         let labels: Vec<_> = labels.collect();
-        assert!(listed().contains_key(key.name()), "{} is not listed", key.name());
-        let name = key.name().strip_prefix("redlock_fifo_").expect("our prefix");
-        Arc::new(Entry(self.0.clone(), format!("{name}{{{}}}", labels.join(","))))
+        assert!(
+            listed().contains_key(key.name()),
+            "{} is not listed",
+            key.name()
+        );
+        let name = key
+            .name()
+            .strip_prefix("redlock_fifo_")
+            .expect("our prefix");
+        Arc::new(Entry(
+            self.0.clone(),
+            format!("{name}{{{}}}", labels.join(",")),
+        ))
     }
 }
 
@@ -108,15 +120,20 @@ impl Recorder for Recorded {
 
 /// The rows of the metrics: name and kind.
 pub fn listed() -> BTreeMap<&'static str, &'static str> {
-    let rows = PAGE.lines().filter(|line| line.starts_with("| `redlock_fifo_"));
-    rows.map(|line| (code(line)[0], line.split(" | ").nth(1).unwrap())).collect()
+    let rows = PAGE
+        .lines()
+        .filter(|line| line.starts_with("| `redlock_fifo_"));
+    rows.map(|line| (code(line)[0], line.split(" | ").nth(1).unwrap()))
+        .collect()
 }
 
 impl Ledger {
     pub fn values(&self, name: &str) -> Vec<f64> {
         let all = self.0.lock().unwrap();
         let known: BTreeSet<_> = all.keys().collect();
-        all.get(name).unwrap_or_else(|| panic!("no {name} in {known:?}")).clone()
+        all.get(name)
+            .unwrap_or_else(|| panic!("no {name} in {known:?}"))
+            .clone()
     }
 
     pub fn described(&self) -> BTreeSet<String> {

@@ -23,17 +23,26 @@ impl Group {
         let data = || start(&["--repl-diskless-sync-delay", "0"]);
         let (primary, replicas) = (data(), Vec::from_iter((0..replicas).map(|_| data())));
         for (index, replica) in replicas.iter().enumerate() {
-            replica.run(&format!("CONFIG SET replica-priority {}", u8::from(index == 0)));
+            replica.run(&format!(
+                "CONFIG SET replica-priority {}",
+                u8::from(index == 0)
+            ));
             replica.follow(&primary).await;
         }
         let sentinels = [(); 3].map(|()| start(&["--sentinel"]));
         // Only the first sentinel can reach its quorum, so no election is tied and has to be
         // repeated.
         for (sentinel, quorum) in sentinels.iter().zip([2, 4, 4]) {
-            sentinel
-                .run(&format!("SENTINEL MONITOR {SERVICE} 127.0.0.1 {} {quorum}", primary.port()));
+            sentinel.run(&format!(
+                "SENTINEL MONITOR {SERVICE} 127.0.0.1 {} {quorum}",
+                primary.port()
+            ));
         }
-        let group = Self { sentinels, primary, replicas };
+        let group = Self {
+            sentinels,
+            primary,
+            replicas,
+        };
         group.set("failover-timeout 5000");
         group
     }
@@ -51,7 +60,10 @@ impl Group {
     pub async fn discover(&self) {
         let all = format!("slaves={},sentinels=3", self.replicas.len());
         let knows_all = |sentinel: &Server| sentinel.info("master0").contains(&all);
-        until("the sentinels meet", || self.sentinels.iter().all(knows_all)).await;
+        until("the sentinels meet", || {
+            self.sentinels.iter().all(knows_all)
+        })
+        .await;
     }
 
     /// Kills the primary, and waits for its successor. The sentinels use a short timeout only
@@ -67,18 +79,30 @@ impl Group {
     pub async fn fail_over(&self) {
         // A sentinel refuses while its information on the replica is more than five seconds old.
         let order = ["SENTINEL", "FAILOVER", SERVICE];
-        until("the sentinel agrees", || self.sentinels[0].try_command(&order).is_ok()).await;
+        until("the sentinel agrees", || {
+            self.sentinels[0].try_command(&order).is_ok()
+        })
+        .await;
         self.promotion().await;
     }
 
     async fn promotion(&self) {
         let successor = format!("address={},", self.replicas[0].address());
-        let named =
-            || self.sentinels.iter().filter(|it| it.info("master0").contains(&successor)).count();
-        until("a majority of the sentinels names the successor", || named() >= 2).await;
+        let named = || {
+            self.sentinels
+                .iter()
+                .filter(|it| it.info("master0").contains(&successor))
+                .count()
+        };
+        until("a majority of the sentinels names the successor", || {
+            named() >= 2
+        })
+        .await;
     }
 
     fn set(&self, option: &str) {
-        self.sentinels.iter().for_each(|it| it.run(&format!("SENTINEL SET {SERVICE} {option}")));
+        self.sentinels
+            .iter()
+            .for_each(|it| it.run(&format!("SENTINEL SET {SERVICE} {option}")));
     }
 }

@@ -56,7 +56,11 @@ impl Server {
     /// Like [`Self::start`], with more arguments for `redis-server`.
     pub fn start_with(args: &[&str]) -> Self {
         let server = Self::new(args, None);
-        assert!(server.launch(), "the server did not start: {}", server.log());
+        assert!(
+            server.launch(),
+            "the server did not start: {}",
+            server.log()
+        );
         server
     }
 
@@ -129,7 +133,8 @@ impl Server {
 
     /// Runs a command on a new connection. Panics if the server refuses it.
     pub fn command(&self, words: &[&str]) -> Value {
-        self.try_command(words).unwrap_or_else(|error| panic!("{words:?}: {error}"))
+        self.try_command(words)
+            .unwrap_or_else(|error| panic!("{words:?}: {error}"))
     }
 
     pub fn try_command(&self, words: &[&str]) -> redis::RedisResult<Value> {
@@ -149,7 +154,9 @@ impl Server {
     /// A field of `INFO`; empty if the server has none of that name.
     pub fn info(&self, field: &str) -> String {
         let text = self.text(&["INFO"]);
-        let value = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         value.unwrap_or_default().trim().to_owned()
     }
 
@@ -162,8 +169,10 @@ impl Server {
     pub async fn until_attached(&self, primary: &Self) {
         let online = format!("port={},state=online", self.port());
         let is_listed = || primary.text(&["INFO", "replication"]).contains(&online);
-        until("the replica is attached", || self.info("master_link_status") == "up" && is_listed())
-            .await;
+        until("the replica is attached", || {
+            self.info("master_link_status") == "up" && is_listed()
+        })
+        .await;
     }
 
     /// Runs a command that replies with a number.
@@ -242,7 +251,10 @@ impl Server {
     fn launch(&self) -> bool {
         let _ = fs::remove_file(self.dir.join("pid"));
         let program = env::var("REDIS_SERVER_BIN").unwrap_or_else(|_| "redis-server".to_owned());
-        let found = Command::new(&program).arg("--version").stdout(Stdio::null()).status();
+        let found = Command::new(&program)
+            .arg("--version")
+            .stdout(Stdio::null())
+            .status();
         assert!(
             found.is_ok(),
             "these tests need a real server and `{program}` cannot be run: install it with \
@@ -253,7 +265,11 @@ impl Server {
             .args(["-c", WRAPPER, "sh", &program])
             .arg(self.dir.join("conf"))
             .args(["--port", "0"])
-            .args(self.listen.iter().flat_map(|(option, port)| [option.clone(), port.to_string()]))
+            .args(
+                self.listen
+                    .iter()
+                    .flat_map(|(option, port)| [option.clone(), port.to_string()]),
+            )
             .args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
             .arg("--unixsocket")
             .arg(self.socket())
@@ -270,7 +286,9 @@ impl Server {
             .expect("a shell");
         let mut pid = String::new();
         let output = wrapper.stdout.take().expect("piped");
-        BufReader::new(output).read_line(&mut pid).expect("a process id");
+        BufReader::new(output)
+            .read_line(&mut pid)
+            .expect("a process id");
         let pid = pid.trim().to_owned();
         let gone = || !PathBuf::from(format!("/proc/{pid}")).exists();
         let mut came_up = false;
@@ -302,7 +320,10 @@ impl Server {
         }
         let socket = || ping(UnixStream::connect(self.socket())?);
         let port = |port| ping(TcpStream::connect(("127.0.0.1", port))?);
-        let plain = self.listen.as_ref().filter(|(option, _)| option == "--port");
+        let plain = self
+            .listen
+            .as_ref()
+            .filter(|(option, _)| option == "--port");
         self.dir.join("pid").exists()
             && socket().unwrap_or(false)
             && plain.is_none_or(|(_, number)| port(*number).unwrap_or(false))
@@ -311,8 +332,13 @@ impl Server {
     fn signal(&self, signal: &str) {
         let running = self.running.lock().expect("not poisoned");
         let pid = &running.as_ref().expect("it runs").pid;
-        let sent = Command::new("sh").args(["-c", &format!("kill -{signal} {pid}")]).status();
-        assert!(sent.expect("a shell").success(), "{signal} was not delivered");
+        let sent = Command::new("sh")
+            .args(["-c", &format!("kill -{signal} {pid}")])
+            .status();
+        assert!(
+            sent.expect("a shell").success(),
+            "{signal} was not delivered"
+        );
     }
 
     pub(crate) fn socket(&self) -> PathBuf {

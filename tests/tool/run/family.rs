@@ -32,7 +32,11 @@ impl Tree {
         let escapes = ESCAPES.join("\n");
         let script = format!("echo $PPID; export WORKER='{STUBBORN}'\n{escapes}\nwait");
         let job = Job::run(servers, options, &script);
-        Self { holder: job.holder(), workers: ESCAPES.map(|_| job.process()), job }
+        Self {
+            holder: job.holder(),
+            workers: ESCAPES.map(|_| job.process()),
+            job,
+        }
     }
 }
 
@@ -63,7 +67,10 @@ fn after_term_the_lock_is_held_while_a_worker_cleans_up() {
     assert_eq!(job.line(), "cleaning");
     // The worker's own child may follow, as a zombie.
     let notice = job.notice();
-    assert!(notice.contains(&format!("the processes that it left: {worker}")), "{notice}");
+    assert!(
+        notice.contains(&format!("the processes that it left: {worker}")),
+        "{notice}"
+    );
     job.write("\n");
     job.ends(128 + 15, &[]);
     next.ends(0, &[]);
@@ -140,7 +147,11 @@ fn processes_in_other_groups_end_when_the_whole_group_is_killed() {
 #[test]
 fn all_processes_are_killed_at_once_when_the_holder_is_killed() {
     let servers = servers(1);
-    let Tree { job, holder, workers } = Tree::start(&servers, "r --ttl 30");
+    let Tree {
+        job,
+        holder,
+        workers,
+    } = Tree::start(&servers, "r --ttl 30");
     send(holder, Signal::KILL);
     job.fails(70, "died of signal 9");
     assert_eq!(workers.map(exists), workers.map(|_| false));
@@ -223,7 +234,12 @@ fn s3_there_is_no_time_to_clean_up_when_the_lock_is_already_open() {
     for server in &servers[..2] {
         server.command(&["SET", "r", "somebody else"]);
     }
-    Job::shell(&servers, "redlock-fifo revoke s --now --node-timeout 10s >&2", "").ends(0, &[]);
+    Job::shell(
+        &servers,
+        "redlock-fifo revoke s --now --node-timeout 10s >&2",
+        "",
+    )
+    .ends(0, &[]);
     lost.fails(70, "the lease was lost");
     revoked.fails(70, "the lease was lost");
 }

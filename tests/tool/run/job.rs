@@ -37,7 +37,11 @@ impl Job {
     /// Runs `line`, which finds `script` in `$SCRIPT`.
     pub(super) fn shell(servers: &[Server], line: &str, script: &str) -> Self {
         let mut command = command(servers, script);
-        let mut child = command.args(["sh", "-c", line]).stdin(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .args(["sh", "-c", line])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
         let input = OwnedFd::from(child.stdin.take().unwrap());
         Self::new(child, input)
     }
@@ -49,13 +53,22 @@ impl Job {
         unlockpt(&keyboard).unwrap();
         let terminal = ioctl_tiocgptpeer(&keyboard, flags).unwrap();
         let mut command = command(servers, script);
-        let child = command.args(["--ctty", "sh", "-c", line]).stdin(terminal).spawn().unwrap();
+        let child = command
+            .args(["--ctty", "sh", "-c", line])
+            .stdin(terminal)
+            .spawn()
+            .unwrap();
         Self::new(child, keyboard)
     }
 
     fn new(mut child: Child, input: OwnedFd) -> Self {
         let (output, errors) = (lines(child.stdout.take()), lines(child.stderr.take()));
-        Self { child, input: Some(input.into()), output, errors }
+        Self {
+            child,
+            input: Some(input.into()),
+            output,
+            errors,
+        }
     }
 
     pub(super) fn pid(&self) -> Pid {
@@ -63,7 +76,11 @@ impl Job {
     }
 
     pub(super) fn write(&self, text: &str) {
-        self.input.as_ref().unwrap().write_all(text.as_bytes()).unwrap();
+        self.input
+            .as_ref()
+            .unwrap()
+            .write_all(text.as_bytes())
+            .unwrap();
     }
 
     pub(super) fn close_input(&mut self) {
@@ -96,10 +113,18 @@ impl Job {
     #[track_caller]
     pub(super) fn holder(&self) -> Pid {
         let holder = self.process();
-        until("the holder has its own session", || getsid(Some(holder)) == Ok(holder));
-        let wrapper = Process::new(holder.as_raw_pid()).unwrap().stat().unwrap().ppid;
+        until("the holder has its own session", || {
+            getsid(Some(holder)) == Ok(holder)
+        });
+        let wrapper = Process::new(holder.as_raw_pid())
+            .unwrap()
+            .stat()
+            .unwrap()
+            .ppid;
         until("the wrapper has its witness", || {
-            let mut all = all_processes().unwrap().filter_map(|process| process.ok()?.stat().ok());
+            let mut all = all_processes()
+                .unwrap()
+                .filter_map(|process| process.ok()?.stat().ok());
             all.any(|process| process.ppid == wrapper && process.comm == "cat")
         });
         holder
@@ -138,14 +163,20 @@ impl Drop for Job {
 /// A job that waits in the queue for `r`, and then prints which of `processes` still exist.
 pub(super) fn successor(servers: &[Server], processes: &[Pid]) -> Job {
     let check = |pid| format!("test -e /proc/{pid} && echo beside {pid}; ");
-    let job = Job::run(servers, "r", &(processes.iter().map(check).collect::<String>() + "true"));
+    let job = Job::run(
+        servers,
+        "r",
+        &(processes.iter().map(check).collect::<String>() + "true"),
+    );
     until_waiting(servers);
     job
 }
 
 #[track_caller]
 pub(super) fn until_waiting(servers: &[Server]) {
-    until("a job waits", || servers.iter().all(|server| waiting(server) == 1));
+    until("a job waits", || {
+        servers.iter().all(|server| waiting(server) == 1)
+    });
 }
 
 #[track_caller]
@@ -172,16 +203,28 @@ pub(super) fn exists(process: Pid) -> bool {
 }
 
 pub(super) fn is_stopped(process: Pid) -> bool {
-    fs::read_to_string(format!("/proc/{process}/status")).unwrap().contains("State:\tT")
+    fs::read_to_string(format!("/proc/{process}/status"))
+        .unwrap()
+        .contains("State:\tT")
 }
 
 /// A command that ends in `setsid`. It ignores no signal, however the tests were started.
 fn command(servers: &[Server], script: &str) -> Command {
-    let folder = Path::new(env!("CARGO_BIN_EXE_redlock-fifo")).parent().unwrap();
+    let folder = Path::new(env!("CARGO_BIN_EXE_redlock-fifo"))
+        .parent()
+        .unwrap();
     let mut command = Command::new("env");
-    command.args(["--default-signal", "setsid"]).stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.env("PATH", format!("{}:{}", folder.display(), env::var("PATH").unwrap()));
-    command.env("REDIS_URLS", urls(servers).join(",")).env_remove("REDISCLI_AUTH");
+    command
+        .args(["--default-signal", "setsid"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command.env(
+        "PATH",
+        format!("{}:{}", folder.display(), env::var("PATH").unwrap()),
+    );
+    command
+        .env("REDIS_URLS", urls(servers).join(","))
+        .env_remove("REDISCLI_AUTH");
     command.env("SHELL", "/bin/sh").env("SCRIPT", script);
     command
 }
@@ -189,7 +232,11 @@ fn command(servers: &[Server], script: &str) -> Command {
 fn lines(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     let lines = BufReader::new(pipe.unwrap()).lines();
-    thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
+    thread::spawn(move || {
+        lines
+            .map_while(Result::ok)
+            .try_for_each(|line| sender.send(line))
+    });
     receiver
 }
 

@@ -29,7 +29,10 @@ fn the_command_gets_the_token_and_open_files_and_its_exit_code_is_passed_on() {
     let servers = servers(3);
     let line = r#"echo piped | redlock-fifo run r -- sh -c "$SCRIPT" 7>&1"#;
     let script = r#"cat; test "$FENCING_TOKEN" -gt 0 && echo seventh >&7; exit 7"#;
-    assert_eq!(Job::shell(&servers, line, script).ends(7, &["piped", "seventh"]), "");
+    assert_eq!(
+        Job::shell(&servers, line, script).ends(7, &["piped", "seventh"]),
+        ""
+    );
     Job::run(&servers, "r", "kill -9 $$").ends(128 + 9, &[]);
     assert_eq!(left(&servers), [""; 0]);
 }
@@ -94,7 +97,10 @@ fn a_waiting_job_says_who_holds_the_lock_with_its_label() {
     let first = ready(Job::run(&servers, "r --label 'release 7'", HOLD));
     let second = Job::run(&servers, "r --timeout 5m", "echo ran");
     let notice = second.notice();
-    assert!(notice.starts_with("redlock-fifo: waiting for r, which is held by "), "{notice}");
+    assert!(
+        notice.starts_with("redlock-fifo: waiting for r, which is held by "),
+        "{notice}"
+    );
     assert!(notice.ends_with(" [release 7]"), "{notice}");
     finish(first);
     second.ends(0, &["ran"]);
@@ -104,7 +110,11 @@ fn a_waiting_job_says_who_holds_the_lock_with_its_label() {
 fn a_waiting_job_leaves_the_queue_when_it_is_killed() {
     let servers = servers(1);
     let _first = ready(Job::run(&servers, "r", HOLD));
-    for (signal, code) in [(Signal::TERM, 128 + 15), (Signal::INT, -2), (Signal::KILL, -9)] {
+    for (signal, code) in [
+        (Signal::TERM, 128 + 15),
+        (Signal::INT, -2),
+        (Signal::KILL, -9),
+    ] {
         let second = Job::run(&servers, "r", "echo ran");
         until_waiting(&servers);
         send(second.pid(), signal);
@@ -167,7 +177,10 @@ fn the_process_that_the_lock_names_stops_the_job() {
     let servers = servers(1);
     let job = Job::run(&servers, "r", "echo $$; exec sleep 600");
     job.process();
-    assert_eq!(servers[0].text(&["GET", "r"]).rsplit(':').nth(1), Some(&*job.pid().to_string()));
+    assert_eq!(
+        servers[0].text(&["GET", "r"]).rsplit(':').nth(1),
+        Some(&*job.pid().to_string())
+    );
     send(job.pid(), Signal::TERM);
     job.ends(143, &[]);
 }
@@ -200,7 +213,11 @@ fn usr1_goes_to_the_command_alone_and_hup_to_all_its_processes() {
 #[test]
 fn a_stopped_command_still_gets_term() {
     let servers = servers(1);
-    let job = Job::run(&servers, "r", "trap 'exit 3' TERM; echo $$; kill -STOP $$; read _");
+    let job = Job::run(
+        &servers,
+        "r",
+        "trap 'exit 3' TERM; echo $$; kill -STOP $$; read _",
+    );
     let command = job.process();
     until("the command is stopped", || is_stopped(command));
     send(job.pid(), Signal::TERM);
@@ -211,7 +228,11 @@ fn a_stopped_command_still_gets_term() {
 fn hup_stays_ignored_under_nohup() {
     let servers = servers(1);
     let line = r#"exec nohup redlock-fifo run r -c "$SCRIPT""#;
-    let job = ready(Job::shell(&servers, line, "kill -HUP 0 $PPID; echo ready; read _"));
+    let job = ready(Job::shell(
+        &servers,
+        line,
+        "kill -HUP 0 $PPID; echo ready; read _",
+    ));
     // A HUP that was passed on would arrive first.
     send(job.pid(), Signal::TERM);
     job.ends(128 + 15, &[]);

@@ -75,11 +75,23 @@ fn for_refusal(code: &str) -> Advice {
         "CLUSTERDOWN" => return CLUSTER,
         "BUSY" => ("reach", "Run SCRIPT KILL to end that script."),
         "LOADING" => ("reach", "Wait until the server has loaded its data."),
-        "DENIED" => ("rights", "Set requirepass. On a private network, set protected-mode no."),
-        "NOPERM" => ("rights", "Allow the keys ~PREFIX* and ~{PREFIX* with ACL SETUSER."),
+        "DENIED" => (
+            "rights",
+            "Set requirepass. On a private network, set protected-mode no.",
+        ),
+        "NOPERM" => (
+            "rights",
+            "Allow the keys ~PREFIX* and ~{PREFIX* with ACL SETUSER.",
+        ),
         "OOM" => ("writes", "Free memory, or raise maxmemory."),
-        "MISCONF" => ("writes", "Repair the server's disk, or set stop-writes-on-bgsave-error no."),
-        "NOREPLICAS" => ("writes", "Bring the replicas back, or set min-replicas-to-write 0."),
+        "MISCONF" => (
+            "writes",
+            "Repair the server's disk, or set stop-writes-on-bgsave-error no.",
+        ),
+        "NOREPLICAS" => (
+            "writes",
+            "Bring the replicas back, or set min-replicas-to-write 0.",
+        ),
         _ => return NOT_RUNNING,
     };
     Advice { check, text }
@@ -92,9 +104,10 @@ fn for_outage(down: &Down) -> Advice {
     }
 
     match down {
-        Down::Dns(_) | Down::SlowDns => {
-            Advice { check: "dns", text: "Check the host name, and this machine's name servers." }
-        }
+        Down::Dns(_) | Down::SlowDns => Advice {
+            check: "dns",
+            text: "Check the host name, and this machine's name servers.",
+        },
         Down::Closed | Down::TooManyClients => Advice {
             check: "reach",
             text: "Check maxclients, and whether the URL needs rediss://.",
@@ -103,13 +116,20 @@ fn for_outage(down: &Down) -> Advice {
             check: "tls",
             text: "Use redis:// for this port, or rediss:// with the server's tls-port.",
         },
-        Down::TooFewSentinels { .. } | Down::NoMajority { role: Role::Sentinel, .. } => Advice {
+        Down::TooFewSentinels { .. }
+        | Down::NoMajority {
+            role: Role::Sentinel,
+            ..
+        } => Advice {
             check: "sentinel",
             text: "Check that the URL leads to all sentinels, and that a majority of them is \
                    running and names the present primary.",
         },
         Down::SlotNotServed | Down::NoMajority { .. } => CLUSTER,
-        Down::At { role: Role::Primary, .. } => Advice {
+        Down::At {
+            role: Role::Primary,
+            ..
+        } => Advice {
             check: "reach",
             text: "Wait for the failover, or have the servers announce addresses that clients can \
                    reach (cluster-announce-ip, replica-announce-ip).",

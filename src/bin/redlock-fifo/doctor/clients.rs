@@ -49,7 +49,10 @@ impl ClientSettings {
     fn settings(&self) -> [(&'static str, String); 4] {
         [
             ("restart_grace", format!("{:?}", self.restart_grace)),
-            ("wait_after_cold_start", self.wait_after_cold_start.to_string()),
+            (
+                "wait_after_cold_start",
+                self.wait_after_cold_start.to_string(),
+            ),
             ("address_lag", format!("{:?}", self.address_lag)),
             ("partitions", self.partitions.to_string()),
         ]
@@ -66,7 +69,10 @@ impl ListedClient {
 /// Finds this crate's clients in a reply to `CLIENT LIST`. `db` is the database in the tool's URL.
 pub(super) fn parse(list: &str, db: i64) -> Vec<ListedClient> {
     let ip = |line| Some(field(line, "addr=")?.parse::<SocketAddr>().ok()?.ip());
-    let own = list.lines().find(|line| field(line, "name=") == Some("doctor")).and_then(ip);
+    let own = list
+        .lines()
+        .find(|line| field(line, "name=") == Some("doctor"))
+        .and_then(ip);
     let client = |line| {
         Some(ListedClient {
             address: field(line, "addr=")?.to_owned(),
@@ -89,7 +95,9 @@ pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Op
 
     let mut pairs = peer.setup.settings().into_iter().zip(own.settings());
     let ((setting, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
-    Some(format!("{setting} is {theirs} for a connected client, but {ours} here"))
+    Some(format!(
+        "{setting} is {theirs} for a connected client, but {ours} here"
+    ))
 }
 
 fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {
@@ -125,7 +133,11 @@ pub(super) fn compare(
         }
         return own;
     };
-    let others: Vec<_> = clients.iter().copied().filter(|it| it.setup.nodes != own.nodes).collect();
+    let others: Vec<_> = clients
+        .iter()
+        .copied()
+        .filter(|it| it.setup.nodes != own.nodes)
+        .collect();
     if !others.is_empty() {
         let problem = format!("the list of nodes is different for {}", named(&others));
         let advice = "Give all clients the same URLs, spelled alike. Clients whose majorities do not overlap can hold a lock together.";
@@ -134,9 +146,14 @@ pub(super) fn compare(
     for (index, (setting, own)) in own.settings().into_iter().enumerate() {
         let mut users = BTreeMap::<_, Vec<_>>::new();
         for client in &clients {
-            users.entry(client.setup.settings()[index].1.clone()).or_default().push(*client);
+            users
+                .entry(client.setup.settings()[index].1.clone())
+                .or_default()
+                .push(*client);
         }
-        let values = users.iter().map(|(value, users)| format!("{value} for {}", named(users)));
+        let values = users
+            .iter()
+            .map(|(value, users)| format!("{value} for {}", named(users)));
         let problem = format!("{setting} is {}", values.collect::<Vec<_>>().join(", but "));
         if users.len() > 1 {
             let advice =
@@ -152,5 +169,8 @@ pub(super) fn compare(
 
 fn named(clients: &[&ListedClient]) -> String {
     let example = clients.first().map_or("", |client| &client.address);
-    format!("{} (from {example})", counted(clients.len() as u64, "connection"))
+    format!(
+        "{} (from {example})",
+        counted(clients.len() as u64, "connection")
+    )
 }

@@ -18,7 +18,13 @@ const FIRST_WAIT: Duration = Duration::from_secs(50);
 const WAIT: Duration = Duration::from_secs(5);
 
 /// The steps, in order. Each needs the earlier ones.
-const STEPS: [&str; 5] = ["a free lock", "many names", "contention", "renewal", "a reconnect"];
+const STEPS: [&str; 5] = [
+    "a free lock",
+    "many names",
+    "contention",
+    "renewal",
+    "a reconnect",
+];
 
 type Outcome = Result<(), Box<dyn Error>>;
 
@@ -33,7 +39,11 @@ pub(super) async fn exercise(builder: Builder, report: &mut Report) {
     if let Err(error) = outcome {
         let advice = "Do not use this service for locks until the other findings are fixed. If there are none, \
                       please report this output.";
-        report.error("exercise", format!("{} failed: {error}", STEPS[passed]), advice);
+        report.error(
+            "exercise",
+            format!("{} failed: {error}", STEPS[passed]),
+            advice,
+        );
     }
     let _ = tokio::join!(one.shutdown(SHUTDOWN_LIMIT), other.shutdown(SHUTDOWN_LIMIT));
 }
@@ -41,21 +51,37 @@ pub(super) async fn exercise(builder: Builder, report: &mut Report) {
 /// Calls `pass` after each of the [`STEPS`].
 async fn steps(one: &FifoRedlock, other: &FifoRedlock, mut pass: impl FnMut()) -> Outcome {
     let name = format!("redlock-fifo-doctor:{}", process::id());
-    other.lock(&name, TTL).wait_timeout(FIRST_WAIT).await?.release().await?;
+    other
+        .lock(&name, TTL)
+        .wait_timeout(FIRST_WAIT)
+        .await?
+        .release()
+        .await?;
     let first = one.lock(&name, TTL).wait_timeout(FIRST_WAIT).await?;
     pass();
 
     // These share their calls, also for renewals.
-    let many =
-        (0..30).map(|index| one.lock(format!("{name}:{index}"), TTL).wait_timeout(FIRST_WAIT));
+    let many = (0..30).map(|index| {
+        one.lock(format!("{name}:{index}"), TTL)
+            .wait_timeout(FIRST_WAIT)
+    });
     let many = try_join_all(many).await?;
     pass();
 
-    expect(other.try_lock(&name, TTL).await?.is_none(), "two clients held the lock")?;
-    let (token, mut ticket) = (first.fencing_token(), other.lock(&name, TTL).enqueue().await?);
+    expect(
+        other.try_lock(&name, TTL).await?.is_none(),
+        "two clients held the lock",
+    )?;
+    let (token, mut ticket) = (
+        first.fencing_token(),
+        other.lock(&name, TTL).enqueue().await?,
+    );
     first.release().await?;
     let second = ticket.acquire().await?;
-    expect(second.fencing_token() > token, "the fencing token did not rise")?;
+    expect(
+        second.fencing_token() > token,
+        "the fencing token did not rise",
+    )?;
     pass();
 
     sleep(TTL * 4 / 3).await;
@@ -68,7 +94,11 @@ async fn steps(one: &FifoRedlock, other: &FifoRedlock, mut pass: impl FnMut()) -
     sleep(TTL * 4 / 3).await;
     second.release().await?;
     // A service that hides its uptime has a grace after each reconnect.
-    one.lock(&name, TTL).wait_timeout(FIRST_WAIT).await?.release().await?;
+    one.lock(&name, TTL)
+        .wait_timeout(FIRST_WAIT)
+        .await?
+        .release()
+        .await?;
     pass();
     Ok(())
 }

@@ -41,14 +41,19 @@ impl Checker<'_> {
         let (mut names, mut cursor) = (BTreeSet::from_iter(names.iter().cloned()), Some(0));
         let counter = format!("{}{}", self.server.tag, self.server.shared_counter);
         let mut wrong = self
-            .wrong_keys(Vec::from_iter(self.shares_counter.then_some((counter, "string"))))
+            .wrong_keys(Vec::from_iter(
+                self.shares_counter.then_some((counter, "string")),
+            ))
             .await?;
         wrong += self.wrong_keys(self.keys_of(&names)).await?;
         while let Some(from) = cursor.filter(|_| wrong < MOST) {
             let mut scan = cmd("SCAN");
-            scan.arg(from).arg(&["MATCH", "*:redlock-fifo:*", "COUNT", "1000"]);
+            scan.arg(from)
+                .arg(&["MATCH", "*:redlock-fifo:*", "COUNT", "1000"]);
             let (next, keys): (u64, Vec<Vec<u8>>) = scan.query_async(&mut self.connection).await?;
-            let found = keys.iter().filter_map(|key| self.name_of(str::from_utf8(key).ok()?));
+            let found = keys
+                .iter()
+                .filter_map(|key| self.name_of(str::from_utf8(key).ok()?));
             let new = found.filter(|name| names.insert(name.clone())).collect();
             wrong += self.wrong_keys(self.keys_of(&new)).await?;
             cursor = Some(next).filter(|next| *next != 0);
@@ -61,11 +66,20 @@ impl Checker<'_> {
     async fn may_access(&mut self, names: &[String]) -> RedisResult<bool> {
         let example = names.is_empty().then(|| "any-name".to_owned());
         // A script must have full access to its keys, even if it does nothing.
-        let script: String =
-            cmd("SCRIPT").arg(&["LOAD", "return 0"]).query_async(&mut self.connection).await?;
+        let script: String = cmd("SCRIPT")
+            .arg(&["LOAD", "return 0"])
+            .query_async(&mut self.connection)
+            .await?;
         let record = self.server.terms.iter().flat_map(|(keys, _)| keys.clone());
-        let record = record.chain(self.shares_counter.then(|| self.server.shared_counter.clone()));
-        for key in names.iter().chain(&example).flat_map(|name| of(self.nodes, name)).chain(record)
+        let record = record.chain(
+            self.shares_counter
+                .then(|| self.server.shared_counter.clone()),
+        );
+        for key in names
+            .iter()
+            .chain(&example)
+            .flat_map(|name| of(self.nodes, name))
+            .chain(record)
         {
             let key = format!("{}{key}", self.server.tag);
             match cmd("EVALSHA")
@@ -94,7 +108,9 @@ impl Checker<'_> {
     fn name_of(&self, key: &str) -> Option<String> {
         let key = key.strip_prefix(&self.server.tag)?;
         let (stem, _) = key.rsplit_once(":redlock-fifo:")?;
-        let bare = stem.strip_prefix('{').and_then(|stem| stem.strip_suffix('}'));
+        let bare = stem
+            .strip_prefix('{')
+            .and_then(|stem| stem.strip_suffix('}'));
         let name = |stem: &str| {
             let stem = stem.strip_suffix(":redlock-fifo:permits").unwrap_or(stem);
             Some(stem.strip_prefix(&self.nodes.key_prefix)?.to_owned())
@@ -106,7 +122,9 @@ impl Checker<'_> {
     /// The keys of `names` on the server, each with its type.
     fn keys_of(&self, names: &BTreeSet<String>) -> Vec<(String, &'static str)> {
         let keys = names.iter().flat_map(|name| of(self.nodes, name));
-        keys.map(|key| format!("{}{key}", self.server.tag)).zip(TYPES.into_iter().cycle()).collect()
+        keys.map(|key| format!("{}{key}", self.server.tag))
+            .zip(TYPES.into_iter().cycle())
+            .collect()
     }
 
     /// Reports the `keys` that the crate cannot have written, and returns their number.
@@ -126,8 +144,10 @@ impl Checker<'_> {
             } else if found == "string" && ttl == -1 {
                 wrong.push(format!("the key {key} never expires"));
             } else if found == "string" && key.ends_with(":redlock-fifo:seq") {
-                let value: Option<Vec<u8>> =
-                    cmd("GET").arg(key).query_async(&mut self.connection).await?;
+                let value: Option<Vec<u8>> = cmd("GET")
+                    .arg(key)
+                    .query_async(&mut self.connection)
+                    .await?;
                 let number = |value: Vec<u8>| String::from_utf8(value).ok()?.parse::<u64>().ok();
                 if value.is_some_and(|value| number(value).is_none_or(|it| it >= COUNTER_LIMIT)) {
                     wrong.push(format!("the key {key} is not a number below 2^53"));

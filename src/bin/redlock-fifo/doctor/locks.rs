@@ -28,7 +28,9 @@ pub(super) async fn examine(builder: Builder, report: &mut Report) {
         find_busy_locks(&admin, report).await
     };
     if outcome.await.is_err() {
-        report.unchecked.push("the holders and waiters, which `list` could not read now");
+        report
+            .unchecked
+            .push("the holders and waiters, which `list` could not read now");
     }
 }
 
@@ -51,7 +53,9 @@ async fn find_busy_locks(admin: &Admin, report: &mut Report) -> Result<(), Error
     report.locks_in_use = Some(in_use);
     report.busy_locks = locks;
     if in_use > MOST_INSPECTED {
-        report.unchecked.push("the waiters of any but the first 1,000 locks");
+        report
+            .unchecked
+            .push("the waiters of any but the first 1,000 locks");
     }
     Ok(())
 }
@@ -69,5 +73,7 @@ fn summarize(name: String, inspection: &Inspection) -> BusyLock {
 /// How long ago the oldest of `requests` was made, by its client's clock.
 fn age_of_oldest(requests: &[RequestInfo]) -> Duration {
     let oldest = requests.iter().filter_map(RequestInfo::requested_at).min();
-    oldest.and_then(|made| made.elapsed().ok()).unwrap_or_default()
+    oldest
+        .and_then(|made| made.elapsed().ok())
+        .unwrap_or_default()
 }

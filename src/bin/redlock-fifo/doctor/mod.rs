@@ -58,12 +58,23 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
     let mut report = Report::default();
     let count = probes.len() / own.partitions.max(1);
     if matches!(count, 2 | 4 | 6) {
-        let problem = format!("{count} nodes survive no more failures than {} would", count - 1);
-        report.warning("nodes", problem, "Use an odd number of independent servers.");
+        let problem = format!(
+            "{count} nodes survive no more failures than {} would",
+            count - 1
+        );
+        report.warning(
+            "nodes",
+            problem,
+            "Use an odd number of independent servers.",
+        );
     }
     let mut servers = Vec::new();
-    let examined =
-        join_all(probes.into_iter().map(|probe| examine(probe, nodes, &args, count))).await;
+    let examined = join_all(
+        probes
+            .into_iter()
+            .map(|probe| examine(probe, nodes, &args, count)),
+    )
+    .await;
     for (node, found, server) in examined {
         report.merge(&node, found);
         servers.extend(server);
@@ -73,7 +84,11 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
     let setup = if lists.is_empty() {
         own
     } else {
-        clients::compare(&Vec::from_iter(lists.into_iter().flatten()), own, &mut report)
+        clients::compare(
+            &Vec::from_iter(lists.into_iter().flatten()),
+            own,
+            &mut report,
+        )
     };
     if !is_cold || !setup.wait_after_cold_start {
         cold_starts(&servers, count, &mut report);
@@ -82,7 +97,10 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
     clocks(&servers, &setup, &mut report);
     for server in &servers {
         // Each client has a connection for each of the partitions that share this server.
-        let partitions = servers.iter().filter(|other| other.is_same_server(server)).count();
+        let partitions = servers
+            .iter()
+            .filter(|other| other.is_same_server(server))
+            .count();
         server.describe(&setup, partitions, &mut report);
         // The exercise waits for the pause, and then shows whether locks work.
         if !args.exercise {
@@ -100,23 +118,35 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
         exercise::exercise(builder, &mut report).await;
     }
     // A closed pipe must not turn a problem into the exit code 0.
-    let _ = print(&if args.json { json::text(&report) } else { report.to_string() });
+    let _ = print(&if args.json {
+        json::text(&report)
+    } else {
+        report.to_string()
+    });
     Ok(if report.is_ok() { 0 } else { NOTHING })
 }
 
 /// Lists what no run with these arguments can check.
 fn note_limits(servers: &[Examined], args: &Doctor, report: &mut Report) {
     if servers.is_empty() {
-        report.unchecked.push("everything else, because no server could be used");
+        report
+            .unchecked
+            .push("everything else, because no server could be used");
         return;
     }
 
-    report.unchecked.push("whether your clients' machines can reach Redis, and their passwords");
+    report
+        .unchecked
+        .push("whether your clients' machines can reach Redis, and their passwords");
     if servers.iter().any(Examined::depends_on_address_lag) {
-        report.unchecked.push("whether the address follows a failover within address_lag");
+        report
+            .unchecked
+            .push("whether the address follows a failover within address_lag");
     }
     if !args.exercise {
-        report.unchecked.push("whether real locks work; see --exercise");
+        report
+            .unchecked
+            .push("whether real locks work; see --exercise");
     }
 }
 
@@ -126,7 +156,14 @@ async fn examine(
     args: &Doctor,
     count: usize,
 ) -> (String, Report, Option<Examined>) {
-    let (Probe { node, server, sentinels }, mut report) = (probe, Report::default());
+    let (
+        Probe {
+            node,
+            server,
+            sentinels,
+        },
+        mut report,
+    ) = (probe, Report::default());
     if let Some(sentinels) = sentinels {
         check_sentinels(sentinels, &mut report);
     }
@@ -136,12 +173,22 @@ async fn examine(
         }
         Err(error) => Err(error),
     };
-    let examined = examined.inspect_err(|error| unusable(error, &mut report)).ok();
+    let examined = examined
+        .inspect_err(|error| unusable(error, &mut report))
+        .ok();
     (node, report, examined)
 }
 
 fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
-    let Sentinels { reached, known, assumed, monitor_a_name, down_after, failures, .. } = sentinels;
+    let Sentinels {
+        reached,
+        known,
+        assumed,
+        monitor_a_name,
+        down_after,
+        failures,
+        ..
+    } = sentinels;
     if sentinels.without_quorum > 0 {
         let problem = format!(
             "{} of {reached} sentinels reach too few others for a failover (SENTINEL CKQUORUM)",
@@ -152,7 +199,11 @@ fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
         report.error("sentinel", problem, advice);
     } else if !sentinels.is_quorum_checked {
         let problem = "it was not checked whether the sentinels can agree on a failover";
-        report.note("sentinel", problem, "Run doctor as a user who may run SENTINEL CKQUORUM.");
+        report.note(
+            "sentinel",
+            problem,
+            "Run doctor as a user who may run SENTINEL CKQUORUM.",
+        );
     }
     if reached > assumed {
         let problem = format!(
@@ -163,10 +214,17 @@ fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
     }
     if monitor_a_name {
         let problem = "the sentinels monitor a host name, so each lost DNS query blocks one of them for seconds, which can stop locks";
-        report.warning("sentinel", problem, "Let the sentinels monitor IP addresses.");
+        report.warning(
+            "sentinel",
+            problem,
+            "Let the sentinels monitor IP addresses.",
+        );
     }
     server::failover_timeout("down-after-milliseconds", down_after, report);
-    for error in failures.iter().filter(|it| !matches!(it, Cause::WrongServer(_))) {
+    for error in failures
+        .iter()
+        .filter(|it| !matches!(it, Cause::WrongServer(_)))
+    {
         let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
         report.warning("sentinel", error, advice);
     }
@@ -194,7 +252,10 @@ fn cold_starts(servers: &[Examined], nodes: usize, report: &mut Report) {
 fn twins(servers: &[Examined], report: &mut Report) {
     for (index, server) in servers.iter().enumerate() {
         let is_twin = |it: &&Examined| it.node != server.node && it.run_id == server.run_id;
-        if let Some(first) = servers[..index].iter().find(is_twin).filter(|it| it.run_id.is_some())
+        if let Some(first) = servers[..index]
+            .iter()
+            .find(is_twin)
+            .filter(|it| it.run_id.is_some())
         {
             let problem = format!("{} and {} lead to the same server", first.node, server.node);
             let advice = "List each server once; one failure must not take two votes.";
@@ -207,15 +268,21 @@ fn twins(servers: &[Examined], report: &mut Report) {
 /// counts.
 fn clocks(servers: &[Examined], setup: &ClientSettings, report: &mut Report) {
     let clocks = || servers.iter().flat_map(|server| &server.clocks);
-    let (Some(ahead), Some(behind)) =
-        (clocks().max_by_key(|it| it.least_lead), clocks().min_by_key(|it| it.most_lead))
-    else {
+    let (Some(ahead), Some(behind)) = (
+        clocks().max_by_key(|it| it.least_lead),
+        clocks().min_by_key(|it| it.most_lead),
+    ) else {
         return;
     };
-    let apart =
-        Duration::from_millis((ahead.least_lead - behind.most_lead).try_into().unwrap_or(0));
-    let problem =
-        format!("the clock of {} is {apart:.1?} ahead of that of {}", ahead.server, behind.server);
+    let apart = Duration::from_millis(
+        (ahead.least_lead - behind.most_lead)
+            .try_into()
+            .unwrap_or(0),
+    );
+    let problem = format!(
+        "the clock of {} is {apart:.1?} ahead of that of {}",
+        ahead.server, behind.server
+    );
     if !setup.restart_grace.is_zero() && apart > setup.restart_grace / 2 {
         let advice = "Synchronize the clocks. Beyond half of restart_grace, fencing tokens may go backwards.";
         report.error("clocks", problem, advice);

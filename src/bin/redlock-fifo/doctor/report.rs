@@ -104,13 +104,22 @@ impl Report {
         problem: impl Display,
         advice: &'static str,
     ) {
-        self.insert(Finding { level, check, node: None, problem: problem.to_string(), advice });
+        self.insert(Finding {
+            level,
+            check,
+            node: None,
+            problem: problem.to_string(),
+            advice,
+        });
     }
 
     /// Adds the findings of a report about `node`.
     pub(super) fn merge(&mut self, node: &str, other: Self) {
         for finding in other.findings {
-            self.insert(Finding { node: Some(node.to_owned()), ..finding });
+            self.insert(Finding {
+                node: Some(node.to_owned()),
+                ..finding
+            });
         }
     }
 
@@ -118,7 +127,9 @@ impl Report {
     /// listed once.
     fn insert(&mut self, finding: Finding) {
         if !self.findings.contains(&finding) {
-            let place = self.findings.partition_point(|it| it.level <= finding.level);
+            let place = self
+                .findings
+                .partition_point(|it| it.level <= finding.level);
             self.findings.insert(place, finding);
         }
     }
@@ -128,7 +139,10 @@ impl Report {
     }
 
     fn count(&self, level: Level) -> u64 {
-        self.findings.iter().filter(|finding| finding.level == level).count() as u64
+        self.findings
+            .iter()
+            .filter(|finding| finding.level == level)
+            .count() as u64
     }
 }
 
@@ -196,7 +210,10 @@ impl Display for Facts {
 
         if let Some(millis) = self.failover_pause_ms {
             let seconds = millis.div_ceil(1000);
-            write!(f, "  after a failover, new locks pause until all clients have checked in")?;
+            write!(
+                f,
+                "  after a failover, new locks pause until all clients have checked in"
+            )?;
             writeln!(f, ", at most {seconds} s")?;
         }
         if let Some(recovery) = &self.last_failover {
@@ -213,7 +230,12 @@ impl Display for BusyLock {
             write!(f, ", asked {} s ago", self.holder_asked_ms / 1000)?;
         }
         if self.waiting > 0 {
-            write!(f, "; {} waiting, for up to {} s", self.waiting, self.longest_wait_ms / 1000)?;
+            write!(
+                f,
+                "; {} waiting, for up to {} s",
+                self.waiting,
+                self.longest_wait_ms / 1000
+            )?;
         }
         Ok(())
     }

@@ -59,15 +59,24 @@ pub(super) async fn examine(
     report: &mut Report,
 ) -> Result<Examined, Cause> {
     let mut connection = with_timeout(server.connection.clone());
-    let (clock, round_trip) = read_clock(&mut connection, &server.address).await.map_err(cause)?;
+    let (clock, round_trip) = read_clock(&mut connection, &server.address)
+        .await
+        .map_err(cause)?;
     let about = info(&mut connection, "server").await.map_err(cause)?;
     let version = match about.get::<String>("valkey_version") {
         Some(version) => format!("Valkey {version}"),
-        None => format!("Redis {}", about.get::<String>("redis_version").unwrap_or_default()),
+        None => format!(
+            "Redis {}",
+            about.get::<String>("redis_version").unwrap_or_default()
+        ),
     };
     if round_trip > nodes.node_timeout / 5 {
         let advice = "Move the clients closer, or raise node_timeout to five round trips or more.";
-        report.warning("round_trip", format!("a round trip takes {round_trip:.0?}"), advice);
+        report.warning(
+            "round_trip",
+            format!("a round trip takes {round_trip:.0?}"),
+            advice,
+        );
     }
     if server.look_up_time > SLOW_LOOK_UP {
         let problem = format!(
@@ -85,7 +94,10 @@ pub(super) async fn examine(
             "Keep clients connected. If the service never loses writes, set restart_grace to zero.";
         report.warning("server", problem, advice);
     }
-    server.refusal.iter().for_each(|refusal| unusable(refusal, report));
+    server
+        .refusal
+        .iter()
+        .for_each(|refusal| unusable(refusal, report));
     let setting = cmd("CONFIG").arg(&["GET", "cluster-node-timeout"]).clone();
     if server.shards > 0
         && let Ok((name, millis)) = setting.query_async::<(String, u64)>(&mut connection).await
@@ -107,24 +119,51 @@ pub(super) async fn examine(
     }
     let mut clocks = replication(&server, report).await;
     clocks.push(clock);
-    let clients = match cmd("CLIENT").arg("LIST").query_async::<String>(&mut connection).await {
+    let clients = match cmd("CLIENT")
+        .arg("LIST")
+        .query_async::<String>(&mut connection)
+        .await
+    {
         Ok(list) => Some(clients::parse(&list, server.db)),
         Err(error) => {
             let problem = format!("the clients were not compared: {}", cause(error));
-            report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
+            report.note(
+                "clients",
+                problem,
+                "Run doctor as a user who may run CLIENT LIST.",
+            );
             None
         }
     };
     if let Some(clients) = &clients {
         let _ = dead_members(&server, clients.len(), &mut connection, report).await;
     }
-    let mut keys = keys::Checker { connection, server: &server, nodes, report, shares_counter };
+    let mut keys = keys::Checker {
+        connection,
+        server: &server,
+        nodes,
+        report,
+        shares_counter,
+    };
     if let Err(error) = keys.check(names).await {
         let problem = format!("not all keys were checked: {}", cause(error));
-        report.note("keys", problem, "Run doctor as a user who may run SCAN and TYPE.");
+        report.note(
+            "keys",
+            problem,
+            "Run doctor as a user who may run SCAN and TYPE.",
+        );
     }
     let (node, run_id) = (node.to_owned(), about.get("run_id"));
-    Ok(Examined { node, run_id, clocks, clients, server, version, uptime, round_trip })
+    Ok(Examined {
+        node,
+        run_id,
+        clocks,
+        clients,
+        server,
+        version,
+        uptime,
+        round_trip,
+    })
 }
 
 /// Warns if the term record lists more members than are `connected`.
@@ -134,10 +173,15 @@ async fn dead_members(
     connection: &mut MultiplexedConnection,
     report: &mut Report,
 ) -> RedisResult<()> {
-    let Some(([_, ends, ..], _)) = &server.terms else { return Ok(()) };
+    let Some(([_, ends, ..], _)) = &server.terms else {
+        return Ok(());
+    };
     let (now, _): (u64, u64) = cmd("TIME").query_async(connection).await?;
     let mut range = cmd("ZRANGEBYSCORE");
-    range.arg(format!("{}{ends}", server.tag)).arg(now * 1000).arg(&["+inf", "WITHSCORES"]);
+    range
+        .arg(format!("{}{ends}", server.tag))
+        .arg(now * 1000)
+        .arg(&["+inf", "WITHSCORES"]);
     let members: Vec<(Vec<u8>, u64)> = range.query_async(connection).await?;
     // The living members' entries end last.
     if let Some((_, end)) = members.iter().rev().nth(connected) {
@@ -168,11 +212,23 @@ async fn pushes(
     connection: &mut MultiplexedConnection,
     report: &mut Report,
 ) {
-    let publish = cmd("PUBLISH").arg(&["redlock-fifo:doctor", ""]).exec_async(connection).await;
+    let publish = cmd("PUBLISH")
+        .arg(&["redlock-fifo:doctor", ""])
+        .exec_async(connection)
+        .await;
     if server.is_polled || publish.is_err() {
         let advice = "Allow HELLO 3, SUBSCRIBE, PUBLISH, and the channels &redlock-fifo:*.";
-        report.warning("rights", "waiters cannot be notified, so handoffs are slow", advice);
-    } else if cmd("PUBSUB").arg("NUMSUB").exec_async(connection).await.is_err() {
+        report.warning(
+            "rights",
+            "waiters cannot be notified, so handoffs are slow",
+            advice,
+        );
+    } else if cmd("PUBSUB")
+        .arg("NUMSUB")
+        .exec_async(connection)
+        .await
+        .is_err()
+    {
         let problem = "the server cannot tell that a waiter has died, which delays the queue";
         report.warning("rights", problem, "Allow PUBSUB NUMSUB.");
     }
@@ -182,8 +238,9 @@ async fn pushes(
 async fn eviction(server: &str, connection: &mut MultiplexedConnection, report: &mut Report) {
     if let Ok(memory) = info(connection, "memory").await
         && memory.get::<u64>("maxmemory") > Some(0)
-        && let Some(policy) =
-            memory.get::<String>("maxmemory_policy").filter(|it| it != "noeviction")
+        && let Some(policy) = memory
+            .get::<String>("maxmemory_policy")
+            .filter(|it| it != "noeviction")
     {
         let problem = format!("{server} evicts keys ({policy}), which can cause a second holder");
         report.error("eviction", problem, "Set maxmemory-policy noeviction.");
@@ -222,7 +279,11 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
     if server.silent_replicas > 0 {
         let problem =
             "a replica is still syncing or has hung, which can delay new clients and min_hold";
-        report.warning("replication", problem, "Check the replica, unless it has just started.");
+        report.warning(
+            "replication",
+            problem,
+            "Check the replica, unless it has just started.",
+        );
     }
     if server.terms.is_some() && server.hides_attachments {
         let problem =
@@ -303,12 +364,25 @@ impl Examined {
 
     /// Reports if the server's votes do not count now for clients with this `setup`.
     pub(super) fn report_pause(&self, setup: &ClientSettings, report: &mut Report) {
-        let ProbedServer { pause, recovery, terms, is_term_begun, .. } = &self.server;
-        let (node, wait) =
-            (&self.node, "Wait: the pause keeps a second holder out, and ends by itself.");
-        let grace_left =
-            self.uptime.and_then(|it| setup.restart_grace.checked_sub(Duration::from_secs(it)));
-        let has_clients = self.clients.iter().flatten().any(|client| client.shares_locks(setup));
+        let ProbedServer {
+            pause,
+            recovery,
+            terms,
+            is_term_begun,
+            ..
+        } = &self.server;
+        let (node, wait) = (
+            &self.node,
+            "Wait: the pause keeps a second holder out, and ends by itself.",
+        );
+        let grace_left = self
+            .uptime
+            .and_then(|it| setup.restart_grace.checked_sub(Duration::from_secs(it)));
+        let has_clients = self
+            .clients
+            .iter()
+            .flatten()
+            .any(|client| client.shares_locks(setup));
         match (pause, recovery, grace_left) {
             _ if setup.restart_grace.is_zero() && terms.is_none() => {}
             (Some(pause), Some(_), _) if !is_term_begun => {
@@ -340,8 +414,19 @@ impl Examined {
 
     /// Lists the server, with the pause that a failover causes for clients with this `setup`.
     pub(super) fn describe(&self, setup: &ClientSettings, partitions: usize, report: &mut Report) {
-        let ProbedServer { address, replicas, terms, has_lag, recovery, .. } = &self.server;
-        let lag = if *has_lag { setup.address_lag } else { Duration::ZERO };
+        let ProbedServer {
+            address,
+            replicas,
+            terms,
+            has_lag,
+            recovery,
+            ..
+        } = &self.server;
+        let lag = if *has_lag {
+            setup.address_lag
+        } else {
+            Duration::ZERO
+        };
         let primary_lease = terms
             .as_ref()
             .filter(|_| !replicas.is_empty())
@@ -364,7 +449,11 @@ impl Examined {
                           and again if the old primary thaws, which can cause a second holder.";
             report.warning("replication", problem, advice);
         }
-        if !report.servers.iter().any(|it| it.node == self.node && it.address == *address) {
+        if !report
+            .servers
+            .iter()
+            .any(|it| it.node == self.node && it.address == *address)
+        {
             report.servers.push(Facts {
                 node: self.node.clone(),
                 address: address.clone(),
@@ -404,14 +493,24 @@ async fn read_clock(
     for _ in 0..READINGS {
         let sent = Instant::now();
         let (seconds, micros): (u64, u64) = cmd("TIME").query_async(connection).await?;
-        let own = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i128;
+        let own = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_millis() as i128;
         if sent.elapsed() < round_trip {
             least_lead = i128::from(seconds) * 1000 + i128::from(micros / 1000) - own;
             round_trip = sent.elapsed();
         }
     }
     let most_lead = least_lead + round_trip.as_millis() as i128 + 1;
-    Ok((ClockOffset { server: server.to_owned(), least_lead, most_lead }, round_trip))
+    Ok((
+        ClockOffset {
+            server: server.to_owned(),
+            least_lead,
+            most_lead,
+        },
+        round_trip,
+    ))
 }
 
 fn cause(error: RedisError) -> Cause {

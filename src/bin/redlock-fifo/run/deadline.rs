@@ -40,7 +40,15 @@ impl<'a> Deadline<'a> {
         period: Duration,
     ) -> Self {
         let now = Instant::now();
-        Self { guard, admin, args, period, started: now, closed_until: now, ending: None }
+        Self {
+            guard,
+            admin,
+            args,
+            period,
+            started: now,
+            closed_until: now,
+            ending: None,
+        }
     }
 
     /// Sends TERM or KILL if it is time. Call this every few hundredths of the lease period.
@@ -49,8 +57,10 @@ impl<'a> Deadline<'a> {
         if self.ending.is_none()
             && let Some((code, why)) = self.reason(loss, is_orphaned)
         {
-            self.ending =
-                Some((Failure::new(code, format!("ended the command, because {why}")), now));
+            self.ending = Some((
+                Failure::new(code, format!("ended the command, because {why}")),
+                now,
+            ));
             family::signal(getpid(), Signal::TERM, |_| true);
         }
         // A lost lease leaves no time, unless an operator has revoked it and left the lock closed.
@@ -79,12 +89,16 @@ impl<'a> Deadline<'a> {
 
     /// How long KILL can still wait.
     fn spare(&self) -> Duration {
-        self.closed_until.saturating_duration_since(Instant::now() + self.period / 12)
+        self.closed_until
+            .saturating_duration_since(Instant::now() + self.period / 12)
     }
 
     /// The exit code and the cause, if the command must end.
     fn reason(&self, loss: Option<LeaseLost>, is_orphaned: bool) -> Option<(u8, String)> {
-        let is_overdue = self.args.max_hold.is_some_and(|most| most <= self.started.elapsed());
+        let is_overdue = self
+            .args
+            .max_hold
+            .is_some_and(|most| most <= self.started.elapsed());
         match loss {
             Some(why) => Some((LOST, format!("the lease was lost: {why}"))),
             None if self.guard.remaining() <= self.period / 3 => {

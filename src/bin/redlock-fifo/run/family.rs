@@ -19,7 +19,10 @@ pub(super) struct Family {
 
 impl Family {
     pub(super) fn of(child: Child) -> Self {
-        Self { child: Pid::from_child(&child), status: None }
+        Self {
+            child: Pid::from_child(&child),
+            status: None,
+        }
     }
 
     pub(super) fn child(&self) -> Pid {
@@ -44,7 +47,10 @@ impl Family {
 
     /// The child's exit code as a shell reports it, if the child has ended.
     pub(super) fn code(&self) -> Option<u8> {
-        let code = self.status?.exit_status().and_then(|code| code.try_into().ok());
+        let code = self
+            .status?
+            .exit_status()
+            .and_then(|code| code.try_into().ok());
         code.or(self.killed_by().map(exit_code))
     }
 
@@ -68,10 +74,16 @@ pub(super) fn descendants(root: Pid) -> Vec<Process> {
     for process in processes::all() {
         children.entry(process.parent).or_default().push(process);
     }
-    let (mut found, mut next) =
-        (Vec::new(), children.remove(&root.as_raw_pid()).unwrap_or_default());
+    let (mut found, mut next) = (
+        Vec::new(),
+        children.remove(&root.as_raw_pid()).unwrap_or_default(),
+    );
     while let Some(process) = next.pop() {
-        next.extend(children.remove(&process.pid.as_raw_pid()).unwrap_or_default());
+        next.extend(
+            children
+                .remove(&process.pid.as_raw_pid())
+                .unwrap_or_default(),
+        );
         found.push(process);
     }
     found

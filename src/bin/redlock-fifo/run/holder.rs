@@ -52,7 +52,10 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     }));
     args.validate()?;
     // `show` must name the process that the user started, because only that one passes signals on.
-    let host = uname().nodename().to_string_lossy().replace(char::is_control, "");
+    let host = uname()
+        .nodename()
+        .to_string_lossy()
+        .replace(char::is_control, "");
     let builder = nodes.builder()?.client_name(format!("{host}:{wrapper}"));
     let signals = prepare()?;
     if !args.quiet {
@@ -63,7 +66,13 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
         Duration::ZERO => args.ttl,
         grace => args.ttl.min(grace),
     };
-    let mut holder = Holder { wrapper: Pid::from_raw(wrapper), signals, redlock, args, period };
+    let mut holder = Holder {
+        wrapper: Pid::from_raw(wrapper),
+        signals,
+        redlock,
+        args,
+        period,
+    };
     let outcome = holder.run().await;
     // A lock that cannot be released now expires by itself.
     let redlock = holder.redlock.clone();
@@ -110,11 +119,16 @@ impl Holder<'_> {
         };
         match outcome {
             Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
-                let (code, name) = (self.args.conflict_exit_code, error.name().unwrap_or_default());
+                let (code, name) = (
+                    self.args.conflict_exit_code,
+                    error.name().unwrap_or_default(),
+                );
                 if is_quiet {
                     return Err(Failure::silent(code));
                 }
-                let holders = holders(&self.redlock, name).await.map(|who| format!(" by {who}"));
+                let holders = holders(&self.redlock, name)
+                    .await
+                    .map(|who| format!(" by {who}"));
                 Err(Failure::new(
                     code,
                     format!("{} is locked{}", plain(name), holders.unwrap_or_default()),
@@ -134,7 +148,11 @@ impl Holder<'_> {
             None if self.args.shared => self.redlock.lock_all(names, *ttl).shared(),
             None => self.redlock.lock_all(names, *ttl),
         };
-        let request = match self.args.timeout.or(self.args.no_wait.then_some(Duration::ZERO)) {
+        let request = match self
+            .args
+            .timeout
+            .or(self.args.no_wait.then_some(Duration::ZERO))
+        {
             Some(limit) => request.wait_timeout(limit),
             None => request.wait_forever(),
         };
@@ -170,8 +188,12 @@ impl Holder<'_> {
 
     fn spawn(&self, guard: &LockGuard) -> Result<Child, Failure> {
         let token = guard.fencing_token().to_string();
-        let spawn =
-            |program, args| Command::new(program).args(args).env("FENCING_TOKEN", &token).spawn();
+        let spawn = |program, args| {
+            Command::new(program)
+                .args(args)
+                .env("FENCING_TOKEN", &token)
+                .spawn()
+        };
         let words = self.args.words();
         let spawned = match spawn(words[0].clone(), words[1..].to_vec()) {
             // Shells run a file that has no `#!` line as a script.
@@ -182,9 +204,15 @@ impl Holder<'_> {
             spawned => spawned,
         };
         spawned.map_err(|error| {
-            let code =
-                if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
-            Failure::new(code, format!("{}: {error}", plain(&words[0].to_string_lossy())))
+            let code = if error.kind() == io::ErrorKind::NotFound {
+                NOT_FOUND
+            } else {
+                NOT_EXECUTABLE
+            };
+            Failure::new(
+                code,
+                format!("{}: {error}", plain(&words[0].to_string_lossy())),
+            )
         })
     }
 
@@ -198,12 +226,17 @@ impl Holder<'_> {
             let now = Instant::now();
             if family.code().is_none() {
                 notice_at = Some(now + NOTICE_AFTER);
-            } else if interrupted.take().is_some_and(|at| now <= at + NOTICE_AFTER) {
+            } else if interrupted
+                .take()
+                .is_some_and(|at| now <= at + NOTICE_AFTER)
+            {
                 // Background jobs ignore Ctrl-C, but the user expects the prompt back.
                 family::signal(getpid(), Signal::TERM, |it| it.ignores(Signal::INT));
             } else if notice_at.take_if(|at| *at <= now).is_some() && !self.args.quiet {
-                let left: Vec<_> =
-                    family::descendants(getpid()).iter().map(|it| it.pid.to_string()).collect();
+                let left: Vec<_> = family::descendants(getpid())
+                    .iter()
+                    .map(|it| it.pid.to_string())
+                    .collect();
                 notify(format!(
                     "the command has ended; waiting for the processes that it left: {}",
                     left.join(" ")
@@ -231,7 +264,10 @@ async fn report_wait(redlock: FifoRedlock, names: Vec<String>) {
     }
     for name in names {
         if let Some(who) = holders(&redlock, &name).await {
-            notify(format!("waiting for {}, which is held by {who}", plain(&name)));
+            notify(format!(
+                "waiting for {}, which is held by {who}",
+                plain(&name)
+            ));
         }
     }
 }

@@ -29,8 +29,14 @@ use rustix::process::Signal;
 use crate::signals::{self, Signals};
 
 /// The signals that `run` passes on.
-const FORWARDED: [Signal; 6] =
-    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+const FORWARDED: [Signal; 6] = [
+    Signal::HUP,
+    Signal::INT,
+    Signal::QUIT,
+    Signal::TERM,
+    Signal::USR1,
+    Signal::USR2,
+];
 
 /// How often each process checks the other, and the holder checks the lease.
 const TICK: Duration = Duration::from_millis(50);
@@ -39,6 +45,8 @@ const TICK: Duration = Duration::from_millis(50);
 /// ignored, as under nohup(1), stays ignored, so that the command inherits that.
 fn prepare() -> io::Result<Signals> {
     processes::adopt_orphans()?;
-    let heeded = FORWARDED.into_iter().filter(|signal| !processes::is_ignored(*signal));
+    let heeded = FORWARDED
+        .into_iter()
+        .filter(|signal| !processes::is_ignored(*signal));
     signals::catch(heeded.chain([Signal::CHILD]))
 }

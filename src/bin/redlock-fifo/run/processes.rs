@@ -31,7 +31,10 @@ fn has(set: u64, signal: Signal) -> bool {
 /// The group of this process. It is 0 if its leader is outside the PID namespace, which `getpgrp`
 /// of rustix rejects.
 pub(super) fn own_group() -> Option<i32> {
-    all().iter().find(|process| process.pid == getpid()).map(|process| process.group)
+    all()
+        .iter()
+        .find(|process| process.pid == getpid())
+        .map(|process| process.group)
 }
 
 #[cfg(target_os = "linux")]
@@ -46,7 +49,9 @@ mod system {
     pub(in crate::run) fn adopt_orphans() -> io::Result<()> {
         // The /proc of another PID namespace would name the wrong processes.
         if own().is_none_or(|own| own.pid != getpid().as_raw_pid()) {
-            return Err(io::Error::other("`run` needs /proc, mounted for its own PID namespace"));
+            return Err(io::Error::other(
+                "`run` needs /proc, mounted for its own PID namespace",
+            ));
         }
         Ok(set_child_subreaper(Some(getpid()))?)
     }
@@ -60,24 +65,41 @@ mod system {
         let read = |process: process::Process| {
             let stat = process.stat().ok()?;
             let (pid, ignored, caught) = (Pid::from_raw(stat.pid)?, stat.sigignore, stat.sigcatch);
-            Some(Process { pid, parent: stat.ppid, group: stat.pgrp, ignored, caught })
+            Some(Process {
+                pid,
+                parent: stat.ppid,
+                group: stat.pgrp,
+                ignored,
+                caught,
+            })
         };
-        let mut all: Vec<_> =
-            process::all_processes().into_iter().flatten().flatten().filter_map(read).collect();
+        let mut all: Vec<_> = process::all_processes()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(read)
+            .collect();
         // A process could stay ahead of that slow search by forking and exiting. This process has
         // then adopted its successor.
         let late = own_children()
             .into_iter()
             .flatten()
             .filter(|pid| all.iter().all(|it| it.pid.as_raw_pid() != *pid));
-        let late: Vec<_> = late.filter_map(|pid| read(process::Process::new(pid).ok()?)).collect();
+        let late: Vec<_> = late
+            .filter_map(|pid| read(process::Process::new(pid).ok()?))
+            .collect();
         all.extend(late);
         all
     }
 
     /// The children of the main thread, which is the one that adopts.
     fn own_children() -> Option<impl Iterator<Item = i32>> {
-        let children = process::Process::myself().ok()?.task_main_thread().ok()?.children().ok()?;
+        let children = process::Process::myself()
+            .ok()?
+            .task_main_thread()
+            .ok()?
+            .children()
+            .ok()?;
         Some(children.into_iter().map(u32::cast_signed))
     }
 
@@ -107,13 +129,25 @@ mod system {
 
     pub(in crate::run) fn all() -> Vec<Process> {
         let columns = ["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="];
-        let table = Command::new("/bin/ps").args(columns).output().map(|output| output.stdout);
+        let table = Command::new("/bin/ps")
+            .args(columns)
+            .output()
+            .map(|output| output.stdout);
         let read = |line: &str| {
             let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
             let (pid, parent, group) = (numbers.next()??, numbers.next()??, numbers.next()??);
             // The handlers are unknown here, so assume that any signal may be caught.
-            Some(Process { pid: Pid::from_raw(pid)?, parent, group, ignored: 0, caught: u64::MAX })
+            Some(Process {
+                pid: Pid::from_raw(pid)?,
+                parent,
+                group,
+                ignored: 0,
+                caught: u64::MAX,
+            })
         };
-        String::from_utf8_lossy(&table.unwrap_or_default()).lines().filter_map(read).collect()
+        String::from_utf8_lossy(&table.unwrap_or_default())
+            .lines()
+            .filter_map(read)
+            .collect()
     }
 }

@@ -34,7 +34,9 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
     // If a shell starts this program with `exec`, this process inherits the shell's children.
     let strangers = family::descendants(getpid());
     let mut holder = Command::new(env::current_exe()?);
-    holder.arg(format!("--wrapper={}", getpid())).args(env::args_os().skip(1));
+    holder
+        .arg(format!("--wrapper={}", getpid()))
+        .args(env::args_os().skip(1));
     let (mut family, mut passed_on) = (Family::of(holder.spawn()?), Vec::new());
     // Start the witness after the holder, which must receive every signal that the witness does.
     let mut witness = SignalProbe::new();
@@ -66,7 +68,10 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
         // A forwarded signal kills a holder that has only just started, which is no failure.
         if !passed_on.iter().any(|it| it.as_raw() == signal) {
             let cause = format!("the process that held the lock died of signal {signal}");
-            return Err(Failure::new(LOST, format!("killed the command, because {cause}")));
+            return Err(Failure::new(
+                LOST,
+                format!("killed the command, because {cause}"),
+            ));
         }
     }
     let code = family.code().unwrap_or(LOST);
@@ -97,7 +102,9 @@ async fn pass_on(
     }
     let to_group = witness.take_signal();
     for &signal in &all {
-        let reached = (to_group == Some(signal.as_raw())).then(processes::own_group).flatten();
+        let reached = (to_group == Some(signal.as_raw()))
+            .then(processes::own_group)
+            .flatten();
         if !matches!(signal, Signal::USR1 | Signal::USR2) {
             // Signal the holder first, so that it starts no command after the search.
             family.signal_child(signal);
@@ -121,13 +128,25 @@ struct SignalProbe {
 impl SignalProbe {
     fn new() -> Self {
         let mut cat = Command::new("cat");
-        let cat = cat.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        Self { cat: cat.ok(), ended: None, killed_by: None }
+        let cat = cat
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn();
+        Self {
+            cat: cat.ok(),
+            ended: None,
+            killed_by: None,
+        }
     }
 
     /// Records that a child has ended.
     fn note(&mut self, pid: Pid, status: WaitStatus) {
-        if self.cat.take_if(|cat| Pid::from_child(cat) == pid).is_some() {
+        if self
+            .cat
+            .take_if(|cat| Pid::from_child(cat) == pid)
+            .is_some()
+        {
             (self.ended, self.killed_by) = (Some(Instant::now()), status.terminating_signal());
         }
     }
@@ -138,7 +157,10 @@ impl SignalProbe {
             let _ = kill_process(Pid::from_child(cat), Signal::CONT);
             // A process with a fatal signal pending echoes nothing.
             let (input, output) = cat.stdin.as_mut().zip(cat.stdout.as_mut())?;
-            input.write_all(b"?").and_then(|()| output.read_exact(&mut [0])).err()?;
+            input
+                .write_all(b"?")
+                .and_then(|()| output.read_exact(&mut [0]))
+                .err()?;
             self.killed_by = cat.wait().ok()?.signal();
         }
         mem::replace(self, Self::new()).killed_by

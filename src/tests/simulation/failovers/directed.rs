@@ -31,7 +31,10 @@ const USUAL: Setup = Setup {
     proxy: None,
     is_mature: true,
 };
-const SENTINEL: Setup = Setup { topology: Some(Topology::Sentinel), ..USUAL };
+const SENTINEL: Setup = Setup {
+    topology: Some(Topology::Sentinel),
+    ..USUAL
+};
 
 /// Plays `script` with a few seeds, and returns the promises that it breaks.
 fn broken(
@@ -46,8 +49,13 @@ fn broken(
         })
     };
     let histories: Vec<History> = (0..3).map(play).collect();
-    let promises = histories.iter().flat_map(promises::violations).map(|it| it.promise);
-    promises.filter(|promise| PROMISES.contains(promise)).collect()
+    let promises = histories
+        .iter()
+        .flat_map(promises::violations)
+        .map(|it| it.promise);
+    promises
+        .filter(|promise| PROMISES.contains(promise))
+        .collect()
 }
 
 #[track_caller]
@@ -71,7 +79,11 @@ impl Stage {
     /// Client 0 leaves, and the primary restarts empty. The replica and the other clients do not
     /// reach it for half a minute.
     async fn restart_primary_unnoticed(&self) {
-        self.processes[0].redlock.shutdown(Duration::from_secs(1)).await.unwrap();
+        self.processes[0]
+            .redlock
+            .shutdown(Duration::from_secs(1))
+            .await
+            .unwrap();
         pass(500).await;
         self.sim.with(|world| {
             stall(world, 1, 30_000);
@@ -84,7 +96,8 @@ impl Stage {
     }
 
     fn set(&self, server: usize, condition: Condition) {
-        self.network().change(|state| state.fleet.servers[server].condition = condition);
+        self.network()
+            .change(|state| state.fleet.servers[server].condition = condition);
     }
 
     fn health(&self, client: usize) -> String {
@@ -92,7 +105,9 @@ impl Stage {
     }
 
     async fn assert_locks(&self, client: usize) {
-        let lock = self.processes[client].redlock.try_lock("free", Duration::from_secs(3));
+        let lock = self.processes[client]
+            .redlock
+            .try_lock("free", Duration::from_secs(3));
         drop(lock.await.unwrap().unwrap());
     }
 }
@@ -104,9 +119,18 @@ async fn pass(millis: Ms) {
 #[test]
 fn s9_no_proxy_gives_a_second_holder() {
     for setup in [
-        Setup { proxy: Some(Proxy::Mesh), ..USUAL },
-        Setup { proxy: Some(Proxy::Switch), ..USUAL },
-        Setup { proxy: Some(Proxy::Mesh), ..SENTINEL },
+        Setup {
+            proxy: Some(Proxy::Mesh),
+            ..USUAL
+        },
+        Setup {
+            proxy: Some(Proxy::Switch),
+            ..USUAL
+        },
+        Setup {
+            proxy: Some(Proxy::Mesh),
+            ..SENTINEL
+        },
     ] {
         assert_kept(setup, async |stage| stage.takeover().await);
     }
@@ -115,7 +139,9 @@ fn s9_no_proxy_gives_a_second_holder() {
 #[test]
 fn s9_does_not_hold_if_an_address_moves_far_too_late() {
     let broken = broken(USUAL, async |stage| {
-        stage.sim.with(|world| (1..3).for_each(|replica| stall(world, replica, 60_000)));
+        stage
+            .sim
+            .with(|world| (1..3).for_each(|replica| stall(world, replica, 60_000)));
         let holder = stage.holder().await;
         stage.network().change(|state| {
             state.fleet.promote(1);
@@ -153,14 +179,26 @@ fn s5_a_primary_that_restarts_from_a_snapshot_begins_a_term() {
         assert_kept(setup, async |stage| {
             let snapshot = stage.network().state().fleet.servers[0].store.clone();
             let holder = stage.holder().await;
-            stage.sim.with(|world| cut(world, (0, 0), [true; 2], 20_000));
+            stage
+                .sim
+                .with(|world| cut(world, (0, 0), [true; 2], 20_000));
             stage.network().change(|state| {
-                state.connections.values_mut().filter(|it| it.host != 0).for_each(|it| it.reset());
+                state
+                    .connections
+                    .values_mut()
+                    .filter(|it| it.host != 0)
+                    .for_each(|it| it.reset());
                 state.fleet.start_from(0, snapshot);
-                [1, 2].into_iter().for_each(|replica| state.fleet.follow(replica, 0));
+                [1, 2]
+                    .into_iter()
+                    .for_each(|replica| state.fleet.follow(replica, 0));
             });
             stage.processes[2] = stage.start(2);
-            vec![holder, stage.contend(1, 0, TTL, 300), stage.contend(2, 0, TTL, 300)]
+            vec![
+                holder,
+                stage.contend(1, 0, TTL, 300),
+                stage.contend(2, 0, TTL, 300),
+            ]
         });
     }
 }
@@ -170,10 +208,18 @@ fn s5_a_primary_that_restarts_from_a_snapshot_begins_a_term() {
 fn s9_a_holder_soon_leaves_servers_whose_address_has_moved_to_others() {
     assert_kept(USUAL, async |stage| {
         let holder = stage.holder().await;
-        stage.network().change(|state| Deployment::start(state, Topology::Address, 1));
+        stage
+            .network()
+            .change(|state| Deployment::start(state, Topology::Address, 1));
         pass(3000).await;
         let network = stage.network();
-        assert!(network.state().connections.values().all(|it| it.host != 0 || it.server == 3));
+        assert!(
+            network
+                .state()
+                .connections
+                .values()
+                .all(|it| it.host != 0 || it.server == 3)
+        );
         vec![holder]
     });
 }
@@ -182,27 +228,33 @@ fn s9_a_holder_soon_leaves_servers_whose_address_has_moved_to_others() {
 /// again.
 #[test]
 fn s9_a_primary_that_the_sentinels_choose_again_begins_a_new_term() {
-    assert_kept(Setup { replicas: 1, ..SENTINEL }, async |stage| {
-        let announce = |primary| {
-            stage.network().change(|state| {
-                let deployment = &mut stage.group.truth.lock().unwrap().deployment;
-                let shard = &mut deployment.shards[0];
-                (shard.primary, shard.epoch) = (primary, shard.epoch + 1);
-                deployment.announce(state);
-            });
-        };
-        stage.set(0, Condition::Paused);
-        stage.network().change(|state| state.fleet.promote(1));
-        announce(1);
-        let holder = stage.holder().await;
-        pass(2 * TTL).await;
-        stage.sim.with(|world| blind(world, 0, 10_000));
-        stage.network().change(|state| state.stop(1));
-        stage.set(0, Condition::Running);
-        announce(0);
-        stage.processes[1] = stage.start(1);
-        vec![holder, stage.contend(1, 0, TTL, 300)]
-    });
+    assert_kept(
+        Setup {
+            replicas: 1,
+            ..SENTINEL
+        },
+        async |stage| {
+            let announce = |primary| {
+                stage.network().change(|state| {
+                    let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+                    let shard = &mut deployment.shards[0];
+                    (shard.primary, shard.epoch) = (primary, shard.epoch + 1);
+                    deployment.announce(state);
+                });
+            };
+            stage.set(0, Condition::Paused);
+            stage.network().change(|state| state.fleet.promote(1));
+            announce(1);
+            let holder = stage.holder().await;
+            pass(2 * TTL).await;
+            stage.sim.with(|world| blind(world, 0, 10_000));
+            stage.network().change(|state| state.stop(1));
+            stage.set(0, Condition::Running);
+            announce(0);
+            stage.processes[1] = stage.start(1);
+            vec![holder, stage.contend(1, 0, TTL, 300)]
+        },
+    );
 }
 
 #[test]
@@ -236,8 +288,14 @@ fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
         pass(10_000).await;
         let cause = "only 1 of 3 known sentinels reply";
         for client in 0..2 {
-            assert!(stage.health(client).contains(cause), "{}", stage.health(client));
-            let lock = stage.processes[client].redlock.try_lock("free", Duration::from_secs(3));
+            assert!(
+                stage.health(client).contains(cause),
+                "{}",
+                stage.health(client)
+            );
+            let lock = stage.processes[client]
+                .redlock
+                .try_lock("free", Duration::from_secs(3));
             assert!(lock.await.unwrap_err().is_retryable());
         }
         stage.set(4, Condition::Running);
@@ -249,7 +307,9 @@ fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
 fn s9_a_url_must_lead_to_a_majority_of_the_sentinels() {
     assert_kept(SENTINEL, async |stage| {
         let network = stage.network();
-        network.state().hosts[0].names.insert("alias".to_owned(), [3].into());
+        network.state().hosts[0]
+            .names
+            .insert("alias".to_owned(), [3].into());
         let connect = async |hosts: &str| {
             let mut builder =
                 FifoRedlock::builder().nodes([format!("redis+sentinel://{hosts}/{SERVICE}")]);
@@ -258,10 +318,15 @@ fn s9_a_url_must_lead_to_a_majority_of_the_sentinels() {
         };
         for hosts in ["memory-3", "memory-3,alias"] {
             let refused = connect(hosts).await.unwrap_err().to_string();
-            assert!(refused.contains("only 1 of 3 known sentinels reply"), "{refused}");
+            assert!(
+                refused.contains("only 1 of 3 known sentinels reply"),
+                "{refused}"
+            );
         }
         connect("memory-3,memory-4").await.unwrap();
-        network.state().hosts[0].names.insert("service".to_owned(), [3, 3, 4, 5].into());
+        network.state().hosts[0]
+            .names
+            .insert("service".to_owned(), [3, 3, 4, 5].into());
         connect("service").await.unwrap();
         Vec::new()
     });
@@ -277,7 +342,11 @@ fn connections_to_sentinels_are_kept_even_to_one_that_answers_last() {
         let to_sentinels = || {
             let state = network.state();
             Vec::from_iter(
-                state.connections.iter().filter(|(_, it)| it.server >= 3).map(|(id, _)| *id),
+                state
+                    .connections
+                    .iter()
+                    .filter(|(_, it)| it.server >= 3)
+                    .map(|(id, _)| *id),
             )
         };
         let before = to_sentinels();
@@ -290,21 +359,49 @@ fn connections_to_sentinels_are_kept_even_to_one_that_answers_last() {
 #[test]
 fn s9_locks_resume_within_seconds_with_idle_clients_and_after_one_has_left() {
     for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
-        assert_kept(Setup { topology: Some(topology), grace: 30_000, ..USUAL }, async |stage| {
-            let guard =
-                stage.processes[0].redlock.lock("r", Duration::from_secs(10)).await.unwrap();
-            pass(60_000).await;
-            stage.processes.pop().unwrap().redlock.shutdown(Duration::from_secs(1)).await.unwrap();
-            // This client ends without a shutdown.
-            drop(stage.start(2).redlock.lock("other", Duration::from_secs(10)).await.unwrap());
-            pass(1000).await;
-            stage.fail_over(CRASH, &[0; CLIENTS]);
-            stage.expect_lock("pause", 0, Duration::from_secs(4)).await;
-            assert!(stage.health(0).contains("last failover: all clients checked in"));
-            pass(20_000).await;
-            assert!(guard.is_held());
-            Vec::new()
-        });
+        assert_kept(
+            Setup {
+                topology: Some(topology),
+                grace: 30_000,
+                ..USUAL
+            },
+            async |stage| {
+                let guard = stage.processes[0]
+                    .redlock
+                    .lock("r", Duration::from_secs(10))
+                    .await
+                    .unwrap();
+                pass(60_000).await;
+                stage
+                    .processes
+                    .pop()
+                    .unwrap()
+                    .redlock
+                    .shutdown(Duration::from_secs(1))
+                    .await
+                    .unwrap();
+                // This client ends without a shutdown.
+                drop(
+                    stage
+                        .start(2)
+                        .redlock
+                        .lock("other", Duration::from_secs(10))
+                        .await
+                        .unwrap(),
+                );
+                pass(1000).await;
+                stage.fail_over(CRASH, &[0; CLIENTS]);
+                stage.expect_lock("pause", 0, Duration::from_secs(4)).await;
+                assert!(
+                    stage
+                        .health(0)
+                        .contains("last failover: all clients checked in")
+                );
+                pass(20_000).await;
+                assert!(guard.is_held());
+                Vec::new()
+            },
+        );
     }
 }
 
@@ -317,7 +414,9 @@ fn a_new_client_is_admitted_by_the_replicas_or_by_a_member_or_once_the_dead_have
             stage.expect_lock("L1", 2, SETTLED).await;
             stage.sim.now() - since
         };
-        stage.sim.with(|world| (1..3).for_each(|replica| stall(world, replica, 1)));
+        stage
+            .sim
+            .with(|world| (1..3).for_each(|replica| stall(world, replica, 1)));
         pass(200).await;
         assert!(wait(stage).await < 100);
         stage.sim.with(|world| stall(world, 1, 60_000));
@@ -335,77 +434,119 @@ fn a_new_client_is_admitted_by_the_replicas_or_by_a_member_or_once_the_dead_have
 /// The holder is no member, because it has not yet noticed the replica.
 #[test]
 fn s9_a_server_that_was_alone_lately_has_no_complete_list_of_its_clients() {
-    assert_kept(Setup { topology: None, grace: 12_000, ..USUAL }, async |stage| {
-        let holder = stage.contend(0, 0, 12_000, 120_000);
-        pass(100).await;
-        stage
-            .sim
-            .with(|world| (0..2).for_each(|server| cut(world, (0, server), [true; 2], 20_000)));
-        let network = stage.network();
-        let replica = network.change(|state| state.fleet.add(ServerMode::Standalone));
-        network.change(|state| state.fleet.follow(replica, 0));
-        pass(6000).await;
-        network.change(|state| {
-            state.fleet.servers[replica].store.delete("r0");
-            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
-            deployment.promote(state, 0, replica);
-            deployment.announce(state);
-        });
-        vec![holder, stage.contend(1, 0, TTL, 300)]
-    });
+    assert_kept(
+        Setup {
+            topology: None,
+            grace: 12_000,
+            ..USUAL
+        },
+        async |stage| {
+            let holder = stage.contend(0, 0, 12_000, 120_000);
+            pass(100).await;
+            stage
+                .sim
+                .with(|world| (0..2).for_each(|server| cut(world, (0, server), [true; 2], 20_000)));
+            let network = stage.network();
+            let replica = network.change(|state| state.fleet.add(ServerMode::Standalone));
+            network.change(|state| state.fleet.follow(replica, 0));
+            pass(6000).await;
+            network.change(|state| {
+                state.fleet.servers[replica].store.delete("r0");
+                let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+                deployment.promote(state, 0, replica);
+                deployment.announce(state);
+            });
+            vec![holder, stage.contend(1, 0, TTL, 300)]
+        },
+    );
 }
 
 /// The pause is longer than the default time limit of 12 s.
 #[test]
 fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
-    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
-        stage.processes.truncate(1);
-        stage.sim.with(|world| world.lives[1..].iter().for_each(Life::end));
-        let (listener, _listening) = Listener::listen();
-        stage.fail_over(CRASH, &[0]);
-        drop(stage.processes[0].redlock.lock("free", Duration::from_secs(3)).await.unwrap());
-        assert!(listener.only("failover").number("at_most_ms") > 12_000);
-        pass(1100).await; // The supervisor logs with its next refresh.
-        assert!(listener.only("locks resume").number("paused_ms") > 12_000);
-        let health = stage.health(0);
-        assert!(
-            health.contains("no check-in from client ") && !health.contains("client 0"),
-            "{health}"
-        );
-        Vec::new()
-    });
+    assert_kept(
+        Setup {
+            grace: 30_000,
+            ..USUAL
+        },
+        async |stage| {
+            stage.processes.truncate(1);
+            stage
+                .sim
+                .with(|world| world.lives[1..].iter().for_each(Life::end));
+            let (listener, _listening) = Listener::listen();
+            stage.fail_over(CRASH, &[0]);
+            drop(
+                stage.processes[0]
+                    .redlock
+                    .lock("free", Duration::from_secs(3))
+                    .await
+                    .unwrap(),
+            );
+            assert!(listener.only("failover").number("at_most_ms") > 12_000);
+            pass(1100).await; // The supervisor logs with its next refresh.
+            assert!(listener.only("locks resume").number("paused_ms") > 12_000);
+            let health = stage.health(0);
+            assert!(
+                health.contains("no check-in from client ") && !health.contains("client 0"),
+                "{health}"
+            );
+            Vec::new()
+        },
+    );
 }
 
 #[test]
 fn l6_a_lone_server_keeps_its_leases_when_it_gets_a_replica_and_loses_it() {
-    assert_kept(Setup { topology: None, ..USUAL }, async |stage| {
-        let network = stage.network();
-        let has_record = |server: usize| {
-            network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"))
-        };
-        let guard = stage.processes[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
-        assert!(!has_record(0));
-        let replica = network.change(|state| state.fleet.add(ServerMode::Standalone));
-        network.change(|state| state.fleet.follow(replica, 0));
-        pass(10_000).await;
-        assert!(has_record(replica));
-        network.change(|state| state.stop(replica));
-        pass(10_000).await;
-        assert!(guard.is_held());
-        Vec::new()
-    });
+    assert_kept(
+        Setup {
+            topology: None,
+            ..USUAL
+        },
+        async |stage| {
+            let network = stage.network();
+            let has_record = |server: usize| {
+                network.state().fleet.servers[server]
+                    .store
+                    .keys(0)
+                    .any(|it| it.ends_with(":term"))
+            };
+            let guard = stage.processes[0]
+                .redlock
+                .lock("r", Duration::from_secs(3))
+                .await
+                .unwrap();
+            assert!(!has_record(0));
+            let replica = network.change(|state| state.fleet.add(ServerMode::Standalone));
+            network.change(|state| state.fleet.follow(replica, 0));
+            pass(10_000).await;
+            assert!(has_record(replica));
+            network.change(|state| state.stop(replica));
+            pass(10_000).await;
+            assert!(guard.is_held());
+            Vec::new()
+        },
+    );
 }
 
 #[test]
 fn partitions_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_names() {
     assert_kept(
-        Setup { topology: Some(Topology::Cluster), partitions: 6, ..USUAL },
+        Setup {
+            topology: Some(Topology::Cluster),
+            partitions: 6,
+            ..USUAL
+        },
         async |stage| {
             let (client, ttl) = (stage.processes[0].redlock.clone(), Duration::from_secs(3));
             let try_all = async || {
                 let tries =
                     join_all((0..300).map(|name| client.try_lock(format!("invoice:{name}"), ttl)));
-                tries.await.iter().filter(|outcome| outcome.is_err()).count()
+                tries
+                    .await
+                    .iter()
+                    .filter(|outcome| outcome.is_err())
+                    .count()
             };
             assert_eq!(try_all().await, 0);
             // A client that has died is awaited in vain.
@@ -438,13 +579,19 @@ fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_during_its_gra
             state.fleet.start(0);
             state.fleet.promote(1);
             (1..3).for_each(|host| {
-                drop(state.hosts[host].names.insert(ENDPOINT.to_owned(), [1].into()))
+                drop(
+                    state.hosts[host]
+                        .names
+                        .insert(ENDPOINT.to_owned(), [1].into()),
+                )
             });
         });
         stage.processes[0] = stage.start(0);
         let latecomer = stage.contend(0, 0, TTL, 60_000);
         pass(2000).await;
-        network.state().hosts[0].names.insert(ENDPOINT.to_owned(), [1].into());
+        network.state().hosts[0]
+            .names
+            .insert(ENDPOINT.to_owned(), [1].into());
         vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
     });
 }
@@ -453,72 +600,101 @@ fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_during_its_gra
 /// then fail, so it cannot see the address move.
 #[test]
 fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_after_its_grace() {
-    assert_kept(Setup { replicas: 1, ..USUAL }, async |stage| {
-        stage.restart_primary_unnoticed().await;
-        stage.network().change(|state| state.fleet.promote(1));
-        stage.processes[0] = stage.start(0);
-        let latecomer = stage.contend(0, 0, TTL, 60_000);
-        pass(3 * TTL).await;
-        assert!(stage.is_held());
-        stage.sim.with(|world| blind(world, 0, 30_000));
-        for host in &mut stage.network().state().hosts {
-            host.names.insert(ENDPOINT.to_owned(), [1].into());
-        }
-        vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
-    });
+    assert_kept(
+        Setup {
+            replicas: 1,
+            ..USUAL
+        },
+        async |stage| {
+            stage.restart_primary_unnoticed().await;
+            stage.network().change(|state| state.fleet.promote(1));
+            stage.processes[0] = stage.start(0);
+            let latecomer = stage.contend(0, 0, TTL, 60_000);
+            pass(3 * TTL).await;
+            assert!(stage.is_held());
+            stage.sim.with(|world| blind(world, 0, 30_000));
+            for host in &mut stage.network().state().hosts {
+                host.names.insert(ENDPOINT.to_owned(), [1].into());
+            }
+            vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
+        },
+    );
 }
 
 /// The replica lists all the old members, but the restarted primary's grace ends during its lease.
 #[test]
 fn s9_no_term_opens_early_if_its_predecessor_may_have_restarted_and_granted_locks() {
-    assert_kept(Setup { replicas: 1, grace: 3000, ..SENTINEL }, async |stage| {
-        stage.restart_primary_unnoticed().await;
-        stage.processes[0] = stage.start(0);
-        let latecomer = stage.contend(0, 0, TTL, 60_000);
-        pass(3000).await;
-        let servers = stage.network().state().fleet.servers.len();
-        stage.sim.with(|world| (1..servers).for_each(|it| cut(world, (0, it), [true; 2], 20_000)));
-        stage.network().change(|state| {
-            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
-            deployment.promote(state, 0, 1);
-            deployment.announce(state);
-        });
-        vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
-    });
+    assert_kept(
+        Setup {
+            replicas: 1,
+            grace: 3000,
+            ..SENTINEL
+        },
+        async |stage| {
+            stage.restart_primary_unnoticed().await;
+            stage.processes[0] = stage.start(0);
+            let latecomer = stage.contend(0, 0, TTL, 60_000);
+            pass(3000).await;
+            let servers = stage.network().state().fleet.servers.len();
+            stage
+                .sim
+                .with(|world| (1..servers).for_each(|it| cut(world, (0, it), [true; 2], 20_000)));
+            stage.network().change(|state| {
+                let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+                deployment.promote(state, 0, 1);
+                deployment.announce(state);
+            });
+            vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
+        },
+    );
 }
 
 #[test]
 fn a_lease_with_a_short_max_hold_does_not_prolong_the_pause() {
-    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
-        let lock = stage.processes[0].redlock.lock("r", Duration::from_secs(30));
-        let _guard = lock.max_hold(Duration::from_secs(20)).await.unwrap();
-        stage.fail_over(PLANNED, &[0; CLIENTS]);
-        stage.expect_lock("pause", 0, Duration::from_secs(3)).await;
-        Vec::new()
-    });
+    assert_kept(
+        Setup {
+            grace: 30_000,
+            ..USUAL
+        },
+        async |stage| {
+            let lock = stage.processes[0]
+                .redlock
+                .lock("r", Duration::from_secs(30));
+            let _guard = lock.max_hold(Duration::from_secs(20)).await.unwrap();
+            stage.fail_over(PLANNED, &[0; CLIENTS]);
+            stage.expect_lock("pause", 0, Duration::from_secs(3)).await;
+            Vec::new()
+        },
+    );
 }
 
 #[test]
 fn f1_waiters_that_stood_aside_during_an_outage_return_before_the_term_opens() {
-    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
-        let network = stage.network();
-        *network.state().link(1, 1) = routes::link((150, 150));
-        let mut waiters = Vec::new();
-        for client in 0..CLIENTS {
-            waiters.push(stage.enqueue(client, 0, 3000, 5000).await);
-        }
-        network.change(|state| state.stop(0));
-        pass(8000).await;
-        network.change(|state| {
-            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
-            deployment.promote(state, 0, 1);
-            deployment.announce(state);
-        });
-        let (calls, tasks): (Vec<u16>, Vec<_>) = waiters.into_iter().unzip();
-        join_all(tasks).await;
-        stage.sim.with(|world| check_order(world, &calls));
-        Vec::new()
-    });
+    assert_kept(
+        Setup {
+            grace: 30_000,
+            ..USUAL
+        },
+        async |stage| {
+            let network = stage.network();
+            *network.state().link(1, 1) = routes::link((150, 150));
+            let mut waiters = Vec::new();
+            for client in 0..CLIENTS {
+                waiters.push(stage.enqueue(client, 0, 3000, 5000).await);
+            }
+            network.change(|state| state.stop(0));
+            pass(8000).await;
+            network.change(|state| {
+                let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+                deployment.promote(state, 0, 1);
+                deployment.announce(state);
+            });
+            let (calls, tasks): (Vec<u16>, Vec<_>) = waiters.into_iter().unzip();
+            join_all(tasks).await;
+            stage.sim.with(|world| check_order(world, &calls));
+            Vec::new()
+        },
+    );
 }
 
 #[test]
@@ -535,7 +711,11 @@ fn a_client_that_is_not_yet_admitted_leaves_no_entry_when_it_shuts_down() {
         job.life.end();
         let (network, [_, ends, ..]) = (stage.network(), term_keys(""));
         assert_eq!(
-            network.state().fleet.servers[0].store.members(0, &ends).unwrap().len(),
+            network.state().fleet.servers[0]
+                .store
+                .members(0, &ends)
+                .unwrap()
+                .len(),
             CLIENTS
         );
         stage.processes = vec![stage.start(1)];
@@ -545,68 +725,107 @@ fn a_client_that_is_not_yet_admitted_leaves_no_entry_when_it_shuts_down() {
 
 #[test]
 fn s9_a_client_leaves_a_member_of_a_cluster_whose_host_name_has_passed_to_another() {
-    assert_kept(Setup { topology: Some(Topology::Cluster), ..USUAL }, async |stage| {
-        let holder = stage.holder().await;
-        let shard = stage.sim.with(|world| stage.group.busy_shard(world));
-        stage.network().change(|state| {
-            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
-            let (old, new) =
-                (deployment.shards[shard].primary, state.fleet.add(ServerMode::Cluster));
-            let stale = deployment.shards.clone();
-            deployment.shards[shard].primary = new;
-            deployment.announce(state);
-            (state.fleet.servers[old].view, state.fleet.servers[new].announced_as) = (stale, old);
-            for host in &mut state.hosts {
-                host.names.insert(host_name(old), [new].into());
-            }
-        });
-        stage.processes[1] = stage.start(1);
-        vec![holder, stage.contend(1, 0, TTL, 300)]
-    });
+    assert_kept(
+        Setup {
+            topology: Some(Topology::Cluster),
+            ..USUAL
+        },
+        async |stage| {
+            let holder = stage.holder().await;
+            let shard = stage.sim.with(|world| stage.group.busy_shard(world));
+            stage.network().change(|state| {
+                let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+                let (old, new) = (
+                    deployment.shards[shard].primary,
+                    state.fleet.add(ServerMode::Cluster),
+                );
+                let stale = deployment.shards.clone();
+                deployment.shards[shard].primary = new;
+                deployment.announce(state);
+                (
+                    state.fleet.servers[old].view,
+                    state.fleet.servers[new].announced_as,
+                ) = (stale, old);
+                for host in &mut state.hosts {
+                    host.names.insert(host_name(old), [new].into());
+                }
+            });
+            stage.processes[1] = stage.start(1);
+            vec![holder, stage.contend(1, 0, TTL, 300)]
+        },
+    );
 }
 
 /// The client is blind from the server's first minute until after its tenth.
 #[test]
 fn s9_a_young_server_needs_look_ups_until_one_shows_that_it_has_kept_its_address() {
-    assert_kept(Setup { topology: None, ..USUAL }, async |stage| {
-        stage.network().change(|state| events::restart(state, 0, events::Keeps::Nothing));
-        pass(30_000).await;
-        stage.sim.with(|world| blind(world, 0, 700_000));
-        pass(620_000).await;
-        stage.sim.with(|world| blind(world, 1, 60_000));
-        pass(30_000).await;
-        assert!(stage.health(0).contains("no look-up confirms"), "{}", stage.health(0));
-        stage.assert_locks(1).await;
-        Vec::new()
-    });
+    assert_kept(
+        Setup {
+            topology: None,
+            ..USUAL
+        },
+        async |stage| {
+            stage
+                .network()
+                .change(|state| events::restart(state, 0, events::Keeps::Nothing));
+            pass(30_000).await;
+            stage.sim.with(|world| blind(world, 0, 700_000));
+            pass(620_000).await;
+            stage.sim.with(|world| blind(world, 1, 60_000));
+            pass(30_000).await;
+            assert!(
+                stage.health(0).contains("no look-up confirms"),
+                "{}",
+                stage.health(0)
+            );
+            stage.assert_locks(1).await;
+            Vec::new()
+        },
+    );
 }
 
 #[test]
 fn l6_a_resolver_that_takes_five_seconds_costs_no_lease_and_no_pause() {
-    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
-        let guard = stage.processes[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
-        for host in &mut stage.network().state().hosts {
-            host.dns_delay = Duration::from_secs(5);
-        }
-        for _ in 0..240 {
-            stage.assert_locks(0).await;
-            pass(250).await;
-        }
-        assert!(guard.is_held());
-        stage.processes[2] = stage.start(2);
-        for client in [2, 1] {
-            stage.expect_lock("pause", client, Duration::from_secs(7)).await;
-        }
-        Vec::new()
-    });
+    assert_kept(
+        Setup {
+            grace: 30_000,
+            ..USUAL
+        },
+        async |stage| {
+            let guard = stage.processes[0]
+                .redlock
+                .lock("r", Duration::from_secs(3))
+                .await
+                .unwrap();
+            for host in &mut stage.network().state().hosts {
+                host.dns_delay = Duration::from_secs(5);
+            }
+            for _ in 0..240 {
+                stage.assert_locks(0).await;
+                pass(250).await;
+            }
+            assert!(guard.is_held());
+            stage.processes[2] = stage.start(2);
+            for client in [2, 1] {
+                stage
+                    .expect_lock("pause", client, Duration::from_secs(7))
+                    .await;
+            }
+            Vec::new()
+        },
+    );
 }
 
 #[test]
 fn a_client_that_was_frozen_for_longer_than_its_entry_waits_for_its_new_connection() {
     assert_kept(USUAL, async |stage| {
-        stage.sim.with(|world| chaos::pause(world, 0, 40_000, String::new()));
+        stage
+            .sim
+            .with(|world| chaos::pause(world, 0, 40_000, String::new()));
         pass(40_000).await;
-        let lock = stage.processes[0].redlock.try_lock("free", Duration::from_secs(3));
+        let lock = stage.processes[0]
+            .redlock
+            .try_lock("free", Duration::from_secs(3));
         assert!(lock.await.unwrap().is_some());
         Vec::new()
     });
@@ -615,10 +834,15 @@ fn a_client_that_was_frozen_for_longer_than_its_entry_waits_for_its_new_connecti
 #[test]
 fn a_restarted_primary_is_not_reported_as_a_failover() {
     assert_kept(SENTINEL, async |stage| {
-        stage.network().change(|state| events::restart(state, 0, events::Keeps::Nothing));
+        stage
+            .network()
+            .change(|state| events::restart(state, 0, events::Keeps::Nothing));
         pass(2000).await;
         let health = stage.health(0);
-        assert!(health.contains("started recently") && !health.contains("failover"), "{health}");
+        assert!(
+            health.contains("started recently") && !health.contains("failover"),
+            "{health}"
+        );
         Vec::new()
     });
 }
@@ -627,26 +851,36 @@ fn a_restarted_primary_is_not_reported_as_a_failover() {
 #[test]
 fn l9_the_releases_of_the_oldest_requests_are_repeated_and_keep_their_holds() {
     let ttl = Duration::from_secs(6);
-    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
-        let redlock = stage.processes[0].redlock.clone();
-        let other = stage.processes[1].redlock.clone();
-        let busy = redlock.lock("busy", ttl).await.unwrap();
-        let tick = redlock.lock("tick", ttl).min_hold(10 * ttl).await.unwrap();
+    assert_kept(
+        Setup {
+            grace: 30_000,
+            ..USUAL
+        },
+        async |stage| {
+            let redlock = stage.processes[0].redlock.clone();
+            let other = stage.processes[1].redlock.clone();
+            let busy = redlock.lock("busy", ttl).await.unwrap();
+            let tick = redlock.lock("tick", ttl).min_hold(10 * ttl).await.unwrap();
 
-        stage.stall_replicas(60_000);
-        busy.release().await.unwrap();
-        tick.release().await.unwrap();
-        let fresh = |number| redlock.lock(format!("fresh {number}"), ttl).run(|_| async {});
-        for outcome in join_all((0..CAPACITY + 100).map(fresh).map(tokio::spawn)).await {
-            outcome.unwrap().unwrap();
-        }
-        stage.fail_over(events::CRASH, &[0; CLIENTS]);
-        pass(2000).await;
+            stage.stall_replicas(60_000);
+            busy.release().await.unwrap();
+            tick.release().await.unwrap();
+            let fresh = |number| {
+                redlock
+                    .lock(format!("fresh {number}"), ttl)
+                    .run(|_| async {})
+            };
+            for outcome in join_all((0..CAPACITY + 100).map(fresh).map(tokio::spawn)).await {
+                outcome.unwrap().unwrap();
+            }
+            stage.fail_over(events::CRASH, &[0; CLIENTS]);
+            pass(2000).await;
 
-        assert!(other.try_lock("busy", ttl).await.unwrap().is_some());
-        assert!(other.try_lock("tick", ttl).await.unwrap().is_none());
-        Vec::new()
-    });
+            assert!(other.try_lock("busy", ttl).await.unwrap().is_some());
+            assert!(other.try_lock("tick", ttl).await.unwrap().is_none());
+            Vec::new()
+        },
+    );
 }
 
 /// The proxy has forwarded the command, so the client's entry may be gone.
@@ -663,7 +897,11 @@ fn s9_a_client_whose_leave_got_a_bare_error_does_not_stay_a_member() {
         }));
 
         let leaver = stage.processes.pop().unwrap();
-        leaver.redlock.shutdown(Duration::from_secs(5)).await.unwrap();
+        leaver
+            .redlock
+            .shutdown(Duration::from_secs(5))
+            .await
+            .unwrap();
 
         assert_eq!(leaves.load(Ordering::Relaxed), 1);
         Vec::new()

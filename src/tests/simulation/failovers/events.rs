@@ -98,7 +98,10 @@ impl Group {
             store.keys(0).any(|key| key.ends_with(kind))
         };
         let with = |kind| Vec::from_iter((0..shards.len()).filter(|shard| keys(*shard, kind)));
-        let busy = [":seq", ":term"].map(with).into_iter().find(|it| !it.is_empty());
+        let busy = [":seq", ":term"]
+            .map(with)
+            .into_iter()
+            .find(|it| !it.is_empty());
         busy.map_or(0, |busy| world.rng.pick(&busy))
     }
 
@@ -111,8 +114,10 @@ impl Group {
         shard: usize,
         lags: &[Ms],
     ) {
-        let (old, is_silent) =
-            (self.truth.lock().unwrap().deployment.shards[shard].primary, world.rng.is(40));
+        let (old, is_silent) = (
+            self.truth.lock().unwrap().deployment.shards[shard].primary,
+            world.rng.is(40),
+        );
         match kind {
             RESTART => {
                 world.fault(RESTART, String::new());
@@ -138,7 +143,10 @@ impl Group {
             return;
         }
         let new = world.rng.pick(&candidates);
-        world.fault(kind, format!("server {old} to {new}, silent: {is_silent}, lags {lags:?}"));
+        world.fault(
+            kind,
+            format!("server {old} to {new}, silent: {is_silent}, lags {lags:?}"),
+        );
         if new < old {
             count("failback");
         }
@@ -150,7 +158,11 @@ impl Group {
                 _ => {}
             }
             let listed = state.fleet.servers[old].replication.replicas.clone();
-            self.truth.lock().unwrap().deployment.promote(state, shard, new);
+            self.truth
+                .lock()
+                .unwrap()
+                .deployment
+                .promote(state, shard, new);
             if is_silent {
                 state.fleet.servers[old].replication.replicas = listed;
             }
@@ -162,7 +174,10 @@ impl Group {
         let usual = world.rng.pick(&[0, 40_000]);
         let members = self.truth.lock().unwrap().deployment.members[shard].clone();
         for member in members {
-            let (late, group) = (world.rng.pick(&[usual, usual, usual, 300, 4000]), self.clone());
+            let (late, group) = (
+                world.rng.pick(&[usual, usual, usual, 300, 4000]),
+                self.clone(),
+            );
             match kind {
                 PLANNED => self.follow_primary(world, member),
                 _ => world.after(late, move |world| group.follow_primary(world, member)),
@@ -188,7 +203,9 @@ impl Group {
 
         let news = {
             let deployment = &mut self.truth.lock().unwrap().deployment;
-            world.network.change(|state| deployment.promote(state, 0, replicas[0]));
+            world
+                .network
+                .change(|state| deployment.promote(state, 0, replicas[0]));
             deployment.shards[0].clone()
         };
         for sentinel in majority {
@@ -215,33 +232,52 @@ impl Group {
     /// Lets a sentinel hear from the others.
     pub(super) fn bring_up_to_date(&self, world: &World, sentinel: ServerId) {
         world.network.state().fleet.servers[sentinel].knows_peers = true;
-        tell(world, sentinel, 0, &self.truth.lock().unwrap().deployment.shards[0]);
+        tell(
+            world,
+            sentinel,
+            0,
+            &self.truth.lock().unwrap().deployment.shards[0],
+        );
     }
 
     /// The replicas that may be promoted.
     fn candidates(&self, world: &World, shard: usize) -> Vec<ServerId> {
         let (truth, now) = (self.truth.lock().unwrap(), world.now());
-        let (primary, state) = (truth.deployment.shards[shard].primary, world.network.state());
+        let (primary, state) = (
+            truth.deployment.shards[shard].primary,
+            world.network.state(),
+        );
         let is_fit = |member: &ServerId| {
             state.fleet.servers[*member].replication.primary == Some(primary)
                 && state.fleet.is_running(*member)
                 && truth.fit_from.get(member).is_none_or(|from| *from <= now)
         };
-        truth.deployment.members[shard].iter().copied().filter(is_fit).collect()
+        truth.deployment.members[shard]
+            .iter()
+            .copied()
+            .filter(is_fit)
+            .collect()
     }
 
     /// Tells the hosts and the other servers of a new primary, each in its own time. A `cut_off`
     /// primary does not hear of it, and one of the sentinels may be with it.
     fn announce(&self, world: &mut World, shard: usize, lags: &[Ms], cut_off: Option<ServerId>) {
         let news = self.truth.lock().unwrap().deployment.shards[shard].clone();
-        for (host, &lag) in
-            lags.iter().enumerate().filter(|_| self.topology == Some(Topology::Address))
+        for (host, &lag) in lags
+            .iter()
+            .enumerate()
+            .filter(|_| self.topology == Some(Topology::Address))
         {
             let (early, flaps) = (world.rng.below(lag), world.rng.is(30));
-            for (wait, is_final) in flaps.then_some((early, false)).into_iter().chain([(lag, true)])
+            for (wait, is_final) in flaps
+                .then_some((early, false))
+                .into_iter()
+                .chain([(lag, true)])
             {
                 let (group, news) = (self.clone(), news.clone());
-                world.after(wait, move |world| group.move_address(world, host, &news, is_final));
+                world.after(wait, move |world| {
+                    group.move_address(world, host, &news, is_final)
+                });
             }
         }
         let servers = world.network.state().fleet.servers.len();
@@ -267,8 +303,15 @@ impl Group {
         }
         known.extend(is_final.then_some((host, news.epoch)));
         world.network.change(|state| {
-            let servers = state.hosts[host].names.entry(self.endpoint.clone()).or_default();
-            let old = if is_final { std::mem::take(servers) } else { [].into() };
+            let servers = state.hosts[host]
+                .names
+                .entry(self.endpoint.clone())
+                .or_default();
+            let old = if is_final {
+                std::mem::take(servers)
+            } else {
+                [].into()
+            };
             servers.push_back(news.primary);
             let is_up = state.fleet.servers[news.primary].condition != Condition::Stopped;
             for server in old.into_iter().filter(|_| self.keeps_connections && is_up) {
@@ -284,9 +327,16 @@ impl Group {
     pub(super) fn follow_primary(&self, world: &World, member: ServerId) {
         let truth = &mut *self.truth.lock().unwrap();
         let shards = &truth.deployment.shards;
-        shards.iter().enumerate().for_each(|(shard, news)| tell(world, member, shard, news));
-        let news =
-            &shards[truth.deployment.members.iter().position(|it| it.contains(&member)).unwrap()];
+        shards
+            .iter()
+            .enumerate()
+            .for_each(|(shard, news)| tell(world, member, shard, news));
+        let news = &shards[truth
+            .deployment
+            .members
+            .iter()
+            .position(|it| it.contains(&member))
+            .unwrap()];
         world.network.change(|state| {
             let server = &state.fleet.servers[member];
             if member == news.primary || server.replication.primary == Some(news.primary) {
@@ -307,24 +357,32 @@ impl Group {
     /// Gives all hash slots of a shard to the next one, and takes that one's in return.
     fn move_slots(&self, world: &mut World, from: usize, lags: &[Ms]) {
         let truth = &mut *self.truth.lock().unwrap();
-        let Deployment { shards, members, .. } = &mut truth.deployment;
+        let Deployment {
+            shards, members, ..
+        } = &mut truth.deployment;
         let pair = [from, (from + 1) % shards.len()];
         let is_settled = |shard: &usize| {
             let (state, primary) = (world.network.state(), shards[*shard].primary);
             let follows =
                 |it: &ServerId| state.fleet.servers[*it].replication.primary == Some(primary);
-            members[*shard].iter().all(|member| *member == primary || follows(member))
+            members[*shard]
+                .iter()
+                .all(|member| *member == primary || follows(member))
         };
         // A cluster moves no slot while it is recovering from a failover. Keys that a restart has
         // lost must have expired; see "Which Redis?".
-        let has_lost_keys = truth.restarted.is_some_and(|at| world.now() < at + LONGEST_PAUSE);
+        let has_lost_keys = truth
+            .restarted
+            .is_some_and(|at| world.now() < at + LONGEST_PAUSE);
         if !pair.iter().all(is_settled) || has_lost_keys {
             return;
         }
         truth.promoted = Some(world.now());
         world.fault(SLOT_MOVE, format!("shards {pair:?}, lags {lags:?}"));
         world.network.change(|state| {
-            pair.iter().flat_map(|it| &members[*it]).for_each(|it| state.fleet.catch_up(*it));
+            pair.iter()
+                .flat_map(|it| &members[*it])
+                .for_each(|it| state.fleet.catch_up(*it));
             let moved = pair.map(|shard| {
                 let take = |member: &ServerId| {
                     let store = &mut state.fleet.servers[*member].store;
@@ -333,7 +391,9 @@ impl Group {
                 members[shard].iter().map(take).last().unwrap()
             });
             for (shard, keys) in pair.iter().rev().zip(&moved) {
-                members[*shard].iter().for_each(|it| state.fleet.servers[*it].store.merge(keys));
+                members[*shard]
+                    .iter()
+                    .for_each(|it| state.fleet.servers[*it].store.merge(keys));
             }
         });
         members.swap(pair[0], pair[1]);
@@ -356,8 +416,16 @@ impl Group {
     pub(super) fn restart_any(&self, world: &mut World, lags: &[Ms]) {
         let (shard, now) = (self.busy_shard(world), world.now());
         let (primary, members, promoted) = {
-            let Truth { deployment, promoted, .. } = &*self.truth.lock().unwrap();
-            (deployment.shards[shard].primary, deployment.members[shard].clone(), *promoted)
+            let Truth {
+                deployment,
+                promoted,
+                ..
+            } = &*self.truth.lock().unwrap();
+            (
+                deployment.shards[shard].primary,
+                deployment.members[shard].clone(),
+                *promoted,
+            )
         };
         let servers = [members.clone(), sentinels(world)].concat();
         let server = world.rng.pick(&servers);
@@ -368,7 +436,9 @@ impl Group {
             self.restart(world, primary);
             let (group, lags, wait) = (self.clone(), lags.to_vec(), world.rng.below(12_000));
             if world.rng.is(50) {
-                world.after(wait, move |world| group.fail_over(world, SPLIT, shard, &lags));
+                world.after(wait, move |world| {
+                    group.fail_over(world, SPLIT, shard, &lags)
+                });
             }
             let (group, wait) = (self.clone(), wait + world.rng.pick(&[2001, 10_000]));
             world.after(wait, move |world| group.resync(world, primary));
@@ -386,12 +456,16 @@ impl Group {
 
     fn restart(&self, world: &mut World, server: ServerId) {
         world.network.change(|state| state.stop(server));
-        let (down, keeps) =
-            (world.rng.pick(&[0, 300, 2000]), world.rng.pick(&[Keeps::Nothing, Keeps::Keys]));
+        let (down, keeps) = (
+            world.rng.pick(&[0, 300, 2000]),
+            world.rng.pick(&[Keeps::Nothing, Keeps::Keys]),
+        );
         world.after(down, move |world| {
             let is_down =
                 |state: &NetworkState| state.fleet.servers[server].condition == Condition::Stopped;
-            world.network.change(|state| is_down(state).then(|| restart(state, server, keeps)));
+            world
+                .network
+                .change(|state| is_down(state).then(|| restart(state, server, keeps)));
         });
     }
 
@@ -400,17 +474,29 @@ impl Group {
         let truth = &mut *self.truth.lock().unwrap();
         let sources = || {
             Vec::from_iter(
-                world.network.state().fleet.servers.iter().map(|it| it.replication.primary),
+                world
+                    .network
+                    .state()
+                    .fleet
+                    .servers
+                    .iter()
+                    .map(|it| it.replication.primary),
             )
         };
         let before = sources();
-        world.network.change(|state| truth.deployment.resync(state, server));
+        world
+            .network
+            .change(|state| truth.deployment.resync(state, server));
 
         truth.fit_from.insert(server, world.now() + SYNC);
         // A former primary may have become a replica in this step.
         for (member, source) in sources().into_iter().enumerate() {
             if before[member] != source {
-                let wait = if before[member].is_none() { self.demotion } else { SYNC };
+                let wait = if before[member].is_none() {
+                    self.demotion
+                } else {
+                    SYNC
+                };
                 truth.fit_from.insert(member, world.now() + wait);
             }
         }
@@ -419,7 +505,9 @@ impl Group {
 
 pub(super) fn sentinels(world: &World) -> Vec<ServerId> {
     let servers = &world.network.state().fleet.servers;
-    (0..servers.len()).filter(|server| servers[*server].mode == ServerMode::Sentinel).collect()
+    (0..servers.len())
+        .filter(|server| servers[*server].mode == ServerMode::Sentinel)
+        .collect()
 }
 
 /// Ends a server's process, and starts another one at once.
@@ -442,14 +530,19 @@ pub(super) fn hang(world: &mut World, server: ServerId, lasts: Ms) {
         });
     };
     turn(world, Condition::Running, Condition::Paused);
-    world.after(lasts, move |world| turn(world, Condition::Paused, Condition::Running));
+    world.after(lasts, move |world| {
+        turn(world, Condition::Paused, Condition::Running)
+    });
 }
 
 /// Tells a server of a shard's primary, unless it knows of a later one.
 fn tell(world: &World, server: ServerId, shard: usize, news: &Shard) {
     world.network.change(|state| {
         let known = state.fleet.servers[server].view.get_mut(shard);
-        known.into_iter().filter(|it| it.epoch < news.epoch).for_each(|it| *it = news.clone());
+        known
+            .into_iter()
+            .filter(|it| it.epoch < news.epoch)
+            .for_each(|it| *it = news.clone());
     });
 }
 
@@ -463,7 +556,9 @@ pub(super) fn disturb(world: &mut World) {
     match world.rng.below(12) {
         0..3 => stall(world, server, lasts),
         3..5 => {
-            let directions = world.rng.pick(&[[true, false], [false, true], [true, true]]);
+            let directions = world
+                .rng
+                .pick(&[[true, false], [false, true], [true, true]]);
             cut(world, (client, server), directions, lasts);
         }
         5..7 => blind(world, client, lasts),
@@ -481,7 +576,10 @@ pub(super) fn disturb(world: &mut World) {
         }
         9 => hang(world, server, lasts),
         10 => {
-            world.fault(LOSS, format!("client {client}, server {server}, {lasts} ms"));
+            world.fault(
+                LOSS,
+                format!("client {client}, server {server}, {lasts} ms"),
+            );
             impair(world, (client, server), lasts, |link, is_on| {
                 (link.loss, link.push_loss) = if is_on { (30, 50) } else { (0, 0) };
             });
@@ -492,7 +590,11 @@ pub(super) fn disturb(world: &mut World) {
 
 /// Delays the writes that a replica gets in the next `lasts` milliseconds by as much.
 pub(super) fn stall(world: &mut World, server: ServerId, lasts: Ms) {
-    if world.network.state().fleet.servers[server].replication.primary.is_none() {
+    if world.network.state().fleet.servers[server]
+        .replication
+        .primary
+        .is_none()
+    {
         return;
     }
     world.fault(STALL, format!("server {server}, {lasts} ms"));
@@ -508,7 +610,9 @@ pub(super) fn blind(world: &mut World, client: usize, lasts: Ms) {
     world.fault(BLIND, format!("client {client}, {lasts} ms"));
     let servers = world.network.state().fleet.servers.len();
     for server in 0..servers {
-        impair(world, (client, server), lasts, |link, is_on| link.blocks_connecting = is_on);
+        impair(world, (client, server), lasts, |link, is_on| {
+            link.blocks_connecting = is_on
+        });
     }
 }
 
@@ -518,7 +622,9 @@ fn refuse(world: &mut World, client: usize, lasts: Ms) {
     let servers = world.network.state().fleet.servers.len();
     let nowhere = (0..servers).map(host_name).chain(names.keys().cloned());
     world.network.state().hosts[client].names = nowhere.map(|name| (name, [].into())).collect();
-    world.after(lasts, move |world| world.network.state().hosts[client].names = names);
+    world.after(lasts, move |world| {
+        world.network.state().hosts[client].names = names
+    });
 }
 
 /// Closes all connections of a client, and makes its new ones fail for `lasts`.
@@ -540,7 +646,10 @@ pub(super) fn isolate(world: &mut World, client: usize, lasts: Ms) {
 
 /// Blocks the commands, the replies, or both.
 pub(super) fn cut(world: &mut World, route: (usize, ServerId), directions: [bool; 2], lasts: Ms) {
-    world.fault(CUT, format!("client and server {route:?}, {directions:?}, {lasts} ms"));
+    world.fault(
+        CUT,
+        format!("client and server {route:?}, {directions:?}, {lasts} ms"),
+    );
     impair(world, route, lasts, move |link, is_on| {
         [link.blocks_commands, link.blocks_replies] = directions.map(|it| it && is_on);
     });
@@ -552,8 +661,14 @@ fn impair(
     lasts: Ms,
     set: impl Fn(&mut Link, bool) + Send + 'static,
 ) {
-    world.network.change(|state| set(state.link(client, server), true));
-    world.after(lasts, move |world| world.network.change(|it| set(it.link(client, server), false)));
+    world
+        .network
+        .change(|state| set(state.link(client, server), true));
+    world.after(lasts, move |world| {
+        world
+            .network
+            .change(|it| set(it.link(client, server), false))
+    });
 }
 
 /// A service mesh, behind which a primary sees all its replicas at one address.
@@ -562,6 +677,8 @@ pub(super) fn mesh(exchange: &Exchange, reply: &mut Response) {
     {
         let hide =
             |info: String, server| info.replace(&format!("ip={},", host_name(server)), "ip=mesh,");
-        *reply = Ok(bulk((0..9).fold(String::from_utf8_lossy(info).into_owned(), hide)));
+        *reply = Ok(bulk(
+            (0..9).fold(String::from_utf8_lossy(info).into_owned(), hide),
+        ));
     }
 }

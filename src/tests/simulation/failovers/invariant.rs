@@ -51,7 +51,9 @@ impl Clients {
             let clients = self.living();
             for vote in clients.iter().flat_map(|client| valid_votes(client)) {
                 let fleet = &mut network.state().fleet;
-                let Some((client, server)) = lacks(&vote, &clients, fleet) else { continue };
+                let Some((client, server)) = lacks(&vote, &clients, fleet) else {
+                    continue;
+                };
                 let (name, id) = (vote.resource.name(), vote.id);
                 let what =
                     format!("server {server} can grant {name} to {client}, and lacks {id:?}");
@@ -63,7 +65,10 @@ impl Clients {
     fn living(&self) -> Vec<Arc<Client>> {
         let mut clients = self.0.lock().unwrap();
         clients.retain(|(client, life)| !life.is_dead() && client.strong_count() > 0);
-        clients.iter().filter_map(|(client, _)| client.upgrade()).collect()
+        clients
+            .iter()
+            .filter_map(|(client, _)| client.upgrade())
+            .collect()
     }
 }
 
@@ -71,7 +76,11 @@ fn valid_votes(client: &Client) -> Vec<Vote> {
     let mut votes = Vec::new();
     for table in client.tables() {
         table.for_each(|request, cx| {
-            for node in cx.nodes.indices().filter(|node| request.counts(*node, cx.now)) {
+            for node in cx
+                .nodes
+                .indices()
+                .filter(|node| request.counts(*node, cx.now))
+            {
                 votes.push(Vote {
                     resource: request.resource().clone(),
                     id: request.id().clone(),
@@ -86,10 +95,15 @@ fn valid_votes(client: &Client) -> Vec<Vote> {
 /// A client that would count a new vote from a server that lacks `vote`, and that server.
 fn lacks(vote: &Vote, clients: &[Arc<Client>], fleet: &mut Fleet) -> Option<(String, ServerId)> {
     clients.iter().find_map(|client| {
-        let (table, [key, _, waiters, _]) =
-            (&client.partition_of(vote.resource.name()).table, vote.resource.keys());
+        let (table, [key, _, waiters, _]) = (
+            &client.partition_of(vote.resource.name()).table,
+            vote.resource.keys(),
+        );
         let (run_id, tag) = table.nodes[vote.node].trusted()?;
-        let server = fleet.servers.iter().position(|it| format!("{:040x}", it.run_id) == run_id)?;
+        let server = fleet
+            .servers
+            .iter()
+            .position(|it| format!("{:040x}", it.run_id) == run_id)?;
         if !fleet.is_running(server) || fleet.servers[server].replication.primary.is_some() {
             return None;
         }

@@ -130,7 +130,12 @@ const SETTLED: Duration = Duration::from_secs(180);
 pub(super) fn run(seed: u64) -> Outcome {
     let history = run::in_virtual_time(seed, play(SeededRng::new(seed)));
     let violations = promises::violations(&history).filter(|it| PROMISES.contains(&it.promise));
-    Outcome { violations: violations.collect(), history, counts: count::take(), beyond: None }
+    Outcome {
+        violations: violations.collect(),
+        history,
+        counts: count::take(),
+        beyond: None,
+    }
 }
 
 /// What is fixed for a run.
@@ -199,7 +204,9 @@ impl Setup {
             return format!("redis+sentinel://{hosts}/{SERVICE}");
         }
 
-        state.hosts[0].names.insert(SENTINELS.to_owned(), sentinels.collect());
+        state.hosts[0]
+            .names
+            .insert(SENTINELS.to_owned(), sentinels.collect());
         match self.sentinels {
             3 => format!("redis+sentinel://{SENTINELS}/{SERVICE}"),
             count => format!("redis+sentinel://{SENTINELS}/{SERVICE}?sentinel_count={count}"),
@@ -233,7 +240,12 @@ async fn play(mut rng: SeededRng) -> History {
         "pauses", "plot", "plot", "plot", "plot", "plot",
     ]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
-    let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
+    let topologies = [
+        Topology::Address,
+        Topology::Address,
+        Topology::Sentinel,
+        Topology::Cluster,
+    ];
     let (is_takeover, is_storm) = (scenario == "takeover", scenario == "storm");
     let topology = Some(rng.pick(&topologies))
         .filter(|_| matches!(&*scenario, "queue" | "deploy" | "ticks" | "pauses") || rng.is(85));
@@ -256,7 +268,11 @@ async fn play(mut rng: SeededRng) -> History {
         replicas: rng.pick(&[1, 2, 2]),
         sentinels: rng.pick(&[3, 3, 5]),
         has_one_name: rng.is(50),
-        partitions: if scenario == "queue" { 1 } else { rng.pick(&[1, 1, 4]) },
+        partitions: if scenario == "queue" {
+            1
+        } else {
+            rng.pick(&[1, 1, 4])
+        },
         grace,
         lag: rng.pick(&[500, 5000, 5000]),
         cold: rng.pick(&[None, None, None, Some(true)]),
@@ -267,14 +283,25 @@ async fn play(mut rng: SeededRng) -> History {
     };
     let setup = match &*scenario {
         "plot" => plots::setup(&mut rng),
-        "ticks" => Setup { is_mature: true, proxy: None, ..setup },
-        "deploy" | "pauses" => {
-            Setup { grace: 30_000, lag: 5000, apart: 0, proxy: None, is_mature: true, ..setup }
-        }
+        "ticks" => Setup {
+            is_mature: true,
+            proxy: None,
+            ..setup
+        },
+        "deploy" | "pauses" => Setup {
+            grace: 30_000,
+            lag: 5000,
+            apart: 0,
+            proxy: None,
+            is_mature: true,
+            ..setup
+        },
         _ => setup,
     };
     let mut stage = Stage::new(setup, rng).await;
-    stage.sim.note(What::Plays(format!("{scenario}, {setup:?}")));
+    stage
+        .sim
+        .note(What::Plays(format!("{scenario}, {setup:?}")));
     let tasks = match &*scenario {
         "storm" => stage.storm().await,
         "queue" => stage.queue().await,
@@ -291,9 +318,20 @@ async fn play(mut rng: SeededRng) -> History {
 impl Stage {
     /// Starts the servers and the clients, and waits until the replicas may be promoted.
     async fn new(setup: Setup, mut rng: SeededRng) -> Self {
-        let Setup { topology, grace, delay, .. } = setup;
-        let (network, settings) =
-            (Network::new(), Settings { grace, delay, ..Settings::default() });
+        let Setup {
+            topology,
+            grace,
+            delay,
+            ..
+        } = setup;
+        let (network, settings) = (
+            Network::new(),
+            Settings {
+                grace,
+                delay,
+                ..Settings::default()
+            },
+        );
         let sim = Sim::new(&network, rng.fork(), settings.clone(), Vec::new());
         let replicas = topology.map_or(0, |_| setup.replicas);
         let keeps_connections = setup.proxy == Some(Proxy::Switch);
@@ -301,14 +339,26 @@ impl Stage {
             let state = &mut *network.state();
             let mut deployment =
                 Deployment::start(state, topology.unwrap_or(Topology::Address), replicas);
-            let endpoint = if node == 0 { ENDPOINT.to_owned() } else { format!("node-{node}") };
+            let endpoint = if node == 0 {
+                ENDPOINT.to_owned()
+            } else {
+                format!("node-{node}")
+            };
             deployment.url = deployment.url.replace(ENDPOINT, &endpoint);
-            state.hosts[0].names.insert(endpoint.clone(), [deployment.shards[0].primary].into());
+            state.hosts[0]
+                .names
+                .insert(endpoint.clone(), [deployment.shards[0].primary].into());
             if topology == Some(Topology::Sentinel) {
                 deployment.url = setup.sentinel_url(state, &deployment);
             }
             let truth = Truth::of(deployment);
-            Group { topology, endpoint, keeps_connections, demotion: setup.demotion(), truth }
+            Group {
+                topology,
+                endpoint,
+                keeps_connections,
+                demotion: setup.demotion(),
+                truth,
+            }
         });
         let others = groups.by_ref().take(setup.nodes - 1).collect();
         let group = groups.next().unwrap();
@@ -323,10 +373,15 @@ impl Stage {
                 for server in 0..state.fleet.servers.len() {
                     // At this rate, the clocks take longer than any run to drift that far apart,
                     // and their speeds differ by less than 1 %.
-                    let (it, apart) =
-                        (&mut state.fleet.servers[server], rng.below(setup.apart + 1) as i64);
-                    (it.step, it.drift) =
-                        if drifts { (0, (apart * 3 / 2).min(9000)) } else { (1000 * apart, 0) };
+                    let (it, apart) = (
+                        &mut state.fleet.servers[server],
+                        rng.below(setup.apart + 1) as i64,
+                    );
+                    (it.step, it.drift) = if drifts {
+                        (0, (apart * 3 / 2).min(9000))
+                    } else {
+                        (1000 * apart, 0)
+                    };
                     state.fleet.servers[server].replication.lag = rng.millis(100);
                     *state.link(0, server) = routes::link((1, delay));
                 }
@@ -339,8 +394,16 @@ impl Stage {
         });
         let (clients, agenda) = (Clients::default(), tokio::spawn(sim.clone().run()));
         tokio::spawn(clients.clone().watch(sim.clone()));
-        let mut stage =
-            Self { sim, rng, setup, group, others, processes: Vec::new(), clients, agenda };
+        let mut stage = Self {
+            sim,
+            rng,
+            setup,
+            group,
+            others,
+            processes: Vec::new(),
+            clients,
+            agenda,
+        };
         stage.processes = (0..CLIENTS).map(|client| stage.start(client)).collect();
         sleep(Duration::from_millis(SYNC)).await;
         if setup.is_mature {
@@ -391,15 +454,21 @@ impl Stage {
 
     fn urls(&self) -> Vec<String> {
         let groups = [&self.group].into_iter().chain(&self.others);
-        groups.map(|group| group.truth.lock().unwrap().deployment.url.clone()).collect()
+        groups
+            .map(|group| group.truth.lock().unwrap().deployment.url.clone())
+            .collect()
     }
 
     fn builder(&self, urls: &[String]) -> Builder {
-        (self.setup.cold.into_iter().fold(FifoRedlock::builder(), Builder::wait_after_cold_start))
-            .nodes(urls)
-            .partitions(self.setup.partitions)
-            .restart_grace(Duration::from_millis(self.setup.grace))
-            .address_lag(Duration::from_millis(self.setup.lag))
+        (self
+            .setup
+            .cold
+            .into_iter()
+            .fold(FifoRedlock::builder(), Builder::wait_after_cold_start))
+        .nodes(urls)
+        .partitions(self.setup.partitions)
+        .restart_grace(Duration::from_millis(self.setup.grace))
+        .address_lag(Duration::from_millis(self.setup.lag))
     }
 
     /// One of the kinds of failover that the topology has.
@@ -421,7 +490,8 @@ impl Stage {
     /// Keeps the writes of the next `lasts` milliseconds from the replicas.
     fn stall_replicas(&self, lasts: Ms) {
         let members = self.group.truth.lock().unwrap().deployment.members.concat();
-        self.sim.with(|world| members.iter().for_each(|it| stall(world, *it, lasts)));
+        self.sim
+            .with(|world| members.iter().for_each(|it| stall(world, *it, lasts)));
     }
 
     /// Has a holder stay with the old primary, or be cut off from all servers, while the other
@@ -468,7 +538,9 @@ impl Stage {
     fn contend(&self, client: usize, resource: usize, ttl: Ms, holds: Ms) -> JoinHandle<()> {
         let (Process { redlock, life }, sim) = (&self.processes[client], self.sim.clone());
         let call = sim.with(|world| world.call(Call::new(client, resource, Kind::Lock, ttl)));
-        let lock = redlock.lock(format!("r{resource}"), Duration::from_millis(ttl)).wait_forever();
+        let lock = redlock
+            .lock(format!("r{resource}"), Duration::from_millis(ttl))
+            .wait_forever();
         let task = async move {
             sim.note(What::Asks(call));
             match lock.await {
@@ -481,7 +553,8 @@ impl Stage {
 
     /// Whether the latest call has got its lock. Without a holder, a scenario would prove nothing.
     fn is_held(&self) -> bool {
-        self.sim.with(|world| world.history.calls.last().unwrap().had.is_some())
+        self.sim
+            .with(|world| world.history.calls.last().unwrap().had.is_some())
     }
 
     /// Has failovers, restarts and other faults befall clients that come and go, and use every kind
@@ -493,9 +566,16 @@ impl Stage {
             [[10, 20, 50], [0, 5, 20], [0, 10, 30]].map(|it| self.rng.pick(&it));
         while self.sim.now() < end {
             sleep(self.rng.millis(3000)).await;
-            let (kind, lags, node) =
-                (self.kind(), self.lags(), self.rng.below(self.setup.nodes as u64));
-            let group = self.others.get(node as usize).unwrap_or(&self.group).clone();
+            let (kind, lags, node) = (
+                self.kind(),
+                self.lags(),
+                self.rng.below(self.setup.nodes as u64),
+            );
+            let group = self
+                .others
+                .get(node as usize)
+                .unwrap_or(&self.group)
+                .clone();
             if self.rng.is(churn) {
                 let client = self.rng.below(CLIENTS as u64) as usize;
                 self.replace(client);
@@ -540,7 +620,11 @@ impl Stage {
         let (kind, lags, ttl) = if is_parted {
             (SPLIT, vec![0, self.setup.lag, self.setup.lag], 3000)
         } else {
-            let lags = if self.rng.is(60) { vec![0; CLIENTS] } else { self.lags() };
+            let lags = if self.rng.is(60) {
+                vec![0; CLIENTS]
+            } else {
+                self.lags()
+            };
             (self.kind(), lags, self.rng.pick(&[3000, 4000, 12_000]))
         };
         let is_prompt = lags == [0; CLIENTS];
@@ -572,7 +656,8 @@ impl Stage {
             count("pause checked");
             // A client notices a silent primary only at its next look-up.
             let within = if kind == PLANNED { 2 } else { 4 };
-            self.expect_lock("pause", 0, Duration::from_secs(within)).await;
+            self.expect_lock("pause", 0, Duration::from_secs(within))
+                .await;
         }
         self.processes[2] = self.start(2);
         waiters.push(self.enqueue(2, resource, ttl, 300).await);
@@ -597,8 +682,10 @@ impl Stage {
     /// Takes a holder and its waiters through an outage that all clients share. The holder releases
     /// meanwhile, and the outage may outlast the places.
     async fn outage(&mut self) -> Vec<JoinHandle<()>> {
-        let (resource, lasts) =
-            (self.rng.pick(&[0, 0, SEMAPHORES]), self.rng.pick(&[0, 1000, 7000]));
+        let (resource, lasts) = (
+            self.rng.pick(&[0, 0, SEMAPHORES]),
+            self.rng.pick(&[0, 1000, 7000]),
+        );
         let mut waiters = vec![self.enqueue(0, resource, 12_000, 500).await];
         for client in [2, 1, 0, 2, 1] {
             waiters.push(self.enqueue(client, resource, 12_000, 100).await);
@@ -622,13 +709,17 @@ impl Stage {
     /// Has clients start and shut down at any moment of a failover. All of them are given time, so
     /// locks must resume as soon as the clients can reach the new primary.
     async fn deploy(&mut self) -> Vec<JoinHandle<()>> {
-        let (kind, lag) = (self.rng.pick(&[CRASH, SPLIT, PLANNED]), self.rng.below(2000));
+        let (kind, lag) = (
+            self.rng.pick(&[CRASH, SPLIT, PLANNED]),
+            self.rng.below(2000),
+        );
         let is_address = self.setup.topology == Some(Topology::Address);
         let lag = if is_address { lag * 5 / 2 } else { lag };
         self.expect_lock("pause", 0, Duration::from_secs(1)).await;
         self.sim.with(|world| {
             let shard = self.group.busy_shard(world);
-            self.group.promote(world, kind, shard, &[lag; CLIENTS], false);
+            self.group
+                .promote(world, kind, shard, &[lag; CLIENTS], false);
         });
         let mut tasks = Vec::new();
         for _ in 0..4 {
@@ -636,7 +727,8 @@ impl Stage {
             let client = 1 + self.rng.below(2) as usize;
             let next = self.start(client);
             let Process { redlock, life } = std::mem::replace(&mut self.processes[client], next);
-            self.sim.with(|world| world.fault(DEPLOY, format!("client {client}")));
+            self.sim
+                .with(|world| world.fault(DEPLOY, format!("client {client}")));
             let shutdown = async move { redlock.shutdown(Duration::from_secs(25)).await.unwrap() };
             tasks.push(tokio::spawn(life.gate(Part::Callers, Box::pin(shutdown))));
         }
@@ -659,7 +751,11 @@ impl Stage {
         let (name, duration) = (format!("r{resource}"), Duration::from_millis(ttl));
         let permits = (resource == SEMAPHORES).then_some((2, 3));
         let shared = permits.is_some() || self.rng.is(15);
-        let call = Call { shared, permits, ..Call::new(client, resource, Kind::Enqueue, ttl) };
+        let call = Call {
+            shared,
+            permits,
+            ..Call::new(client, resource, Kind::Enqueue, ttl)
+        };
         let call = sim.with(|world| world.call(call));
         sim.note(What::Asks(call));
         let ticket = match permits {
@@ -671,13 +767,23 @@ impl Stage {
                     .enqueue()
                     .await
             }
-            None if shared => redlock.lock(name, duration).shared().wait_forever().enqueue().await,
+            None if shared => {
+                redlock
+                    .lock(name, duration)
+                    .shared()
+                    .wait_forever()
+                    .enqueue()
+                    .await
+            }
             None => redlock.lock(name, duration).wait_forever().enqueue().await,
         };
         let mut ticket = ticket.expect("a request that waits through the failover");
         sim.note(What::Recorded(call));
         let task = async move {
-            let guard = ticket.acquire().await.expect("a ticket that outlasts the failover");
+            let guard = ticket
+                .acquire()
+                .await
+                .expect("a ticket that outlasts the failover");
             hold(&sim, call, guard, holds).await;
         };
         (call, tokio::spawn(life.gate(Part::Callers, Box::pin(task))))
@@ -696,27 +802,35 @@ impl Stage {
     async fn settle(self, tasks: Vec<JoinHandle<()>>) -> History {
         match timeout(SETTLED, join_all(tasks)).await {
             Ok(ends) => ends.into_iter().for_each(Result::unwrap),
-            Err(_) => {
-                self.sim.with(|world| world.broken("L1", &[], "a request still waits".into()))
-            }
+            Err(_) => self
+                .sim
+                .with(|world| world.broken("L1", &[], "a request still waits".into())),
         }
         for client in 0..self.processes.len() {
             self.expect_lock("L1", client, SETTLED).await;
         }
-        let recovery = self.processes[0].redlock.health().nodes()[0].recovery().cloned();
+        let recovery = self.processes[0].redlock.health().nodes()[0]
+            .recovery()
+            .cloned();
         if recovery == Some(Recovery::Early) {
             count("a term has opened early");
         }
         self.agenda.abort();
-        assert!(self.agenda.await.is_err_and(|end| end.is_cancelled()), "the agenda has panicked");
+        assert!(
+            self.agenda.await.is_err_and(|end| end.is_cancelled()),
+            "the agenda has panicked"
+        );
         self.sim.with(|world| std::mem::take(&mut world.history))
     }
 
     /// Notes `promise` as broken unless the client gets a free lock `within` that time.
     async fn expect_lock(&self, promise: &'static str, client: usize, within: Duration) {
-        let lock = self.processes[client].redlock.lock("free", Duration::from_secs(3));
+        let lock = self.processes[client]
+            .redlock
+            .lock("free", Duration::from_secs(3));
         if let Err(error) = lock.wait_forever().wait_timeout(within).await {
-            self.sim.with(|world| world.broken(promise, &[], format!("client {client}: {error}")));
+            self.sim
+                .with(|world| world.broken(promise, &[], format!("client {client}: {error}")));
         }
     }
 }
@@ -725,13 +839,19 @@ impl Stage {
 /// client is shut down.
 async fn keep_own_lock(redlock: FifoRedlock, client: usize, mut rng: SeededRng) {
     while !redlock.client.table.is_shut_down() {
-        let request =
-            redlock.lock(format!("own{client}"), Duration::from_secs(rng.pick(&[10, 30])));
+        let request = redlock.lock(
+            format!("own{client}"),
+            Duration::from_secs(rng.pick(&[10, 30])),
+        );
         let request = request.min_hold(Duration::from_secs(rng.pick(&[0, 0, 0, 20])));
-        let Ok(mut ticket) = request.wait_forever().enqueue().await else { return };
+        let Ok(mut ticket) = request.wait_forever().enqueue().await else {
+            return;
+        };
         // A ticket that has been granted renews its vote in another way than a guard does.
         sleep(rng.millis(4000)).await;
-        let Ok(guard) = ticket.acquire().await else { return };
+        let Ok(guard) = ticket.acquire().await else {
+            return;
+        };
         guard.lost().await;
     }
 }
@@ -765,11 +885,15 @@ fn check_order(world: &mut World, waiters: &[u16]) {
 
 /// Notes if a lease ended before its holder released it.
 fn check_kept(world: &mut World, call: u16) {
-    let mut ends = world.history.notes.iter().filter_map(|note| match note.what {
-        What::Over(it) if it == call => Some(false),
-        What::Releases(it) if it == call => Some(true),
-        _ => None,
-    });
+    let mut ends = world
+        .history
+        .notes
+        .iter()
+        .filter_map(|note| match note.what {
+            What::Over(it) if it == call => Some(false),
+            What::Releases(it) if it == call => Some(true),
+            _ => None,
+        });
     if ends.next() != Some(true) {
         world.broken("pause", &[call], "the lease was lost".into());
     }

@@ -76,7 +76,11 @@ impl Queue {
 
 /// Plays a few events, one after the other.
 pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
-    let mut scene = Scene { stage, monitor: Arc::default(), workers: Vec::new() };
+    let mut scene = Scene {
+        stage,
+        monitor: Arc::default(),
+        workers: Vec::new(),
+    };
     for client in 0..CLIENTS {
         scene.work(client);
     }
@@ -89,7 +93,10 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     }
 
     watch.abort();
-    assert!(watch.await.is_err_and(|end| end.is_cancelled()), "the monitor has panicked");
+    assert!(
+        watch.await.is_err_and(|end| end.is_cancelled()),
+        "the monitor has panicked"
+    );
     for worker in scene.workers {
         worker.abort();
     }
@@ -174,16 +181,29 @@ impl Scene<'_> {
 
     fn remove_replica(&mut self) {
         if let Some(replica) = self.replica() {
-            self.stage.sim.with(|world| world.fault(REPLICA_REMOVED, format!("server {replica}")));
+            self.stage
+                .sim
+                .with(|world| world.fault(REPLICA_REMOVED, format!("server {replica}")));
             self.stage.network().change(|state| state.stop(replica));
         }
     }
 
     /// Replaces a replica, if none is missing.
     fn add_replicas(&mut self) {
-        let members = self.stage.group.truth.lock().unwrap().deployment.members.concat();
+        let members = self
+            .stage
+            .group
+            .truth
+            .lock()
+            .unwrap()
+            .deployment
+            .members
+            .concat();
         let network = self.stage.network();
-        if members.iter().all(|member| network.state().fleet.is_running(*member)) {
+        if members
+            .iter()
+            .all(|member| network.state().fleet.is_running(*member))
+        {
             self.remove_replica();
         }
 
@@ -199,7 +219,9 @@ impl Scene<'_> {
     }
 
     fn restart_replica(&mut self) {
-        let Some(replica) = self.replica() else { return };
+        let Some(replica) = self.replica() else {
+            return;
+        };
         self.stage.sim.with(|world| {
             world.fault(REPLICA_RESTARTS, format!("server {replica}"));
             world.network.change(|state| state.stop(replica));
@@ -238,7 +260,9 @@ impl Scene<'_> {
             world.fault(RECONNECT, format!("client {client}, {lasts} ms"));
             events::disconnect(world, client, lasts);
         });
-        self.stage.expect_lock("L9", client, Duration::from_secs(1)).await;
+        self.stage
+            .expect_lock("L9", client, Duration::from_secs(1))
+            .await;
     }
 
     fn restart_sentinel(&mut self) {
@@ -256,7 +280,9 @@ impl Scene<'_> {
 
     /// Shuts all clients down, as between the runs of a scheduled job.
     async fn do_without_clients(&mut self) {
-        self.stage.sim.with(|world| world.fault(NO_CLIENT, String::new()));
+        self.stage
+            .sim
+            .with(|world| world.fault(NO_CLIENT, String::new()));
         join_all((0..CLIENTS).map(|client| self.shut_down(client))).await;
 
         sleep(self.stage.rng.millis(30_000)).await;
@@ -266,16 +292,25 @@ impl Scene<'_> {
         for client in 0..CLIENTS {
             self.start(client);
         }
-        self.stage.expect_lock("L9", 0, Duration::from_millis(LONGEST_STALL)).await;
+        self.stage
+            .expect_lock("L9", 0, Duration::from_millis(LONGEST_STALL))
+            .await;
     }
 
     /// One of the replicas of a shard that has locks.
     fn replica(&mut self) -> Option<ServerId> {
-        let shard = self.stage.sim.with(|world| self.stage.group.busy_shard(world));
+        let shard = self
+            .stage
+            .sim
+            .with(|world| self.stage.group.busy_shard(world));
         let mut replicas = self.stage.group.truth.lock().unwrap().deployment.members[shard].clone();
         let network = self.stage.network();
-        replicas
-            .retain(|member| network.state().fleet.servers[*member].replication.primary.is_some());
+        replicas.retain(|member| {
+            network.state().fleet.servers[*member]
+                .replication
+                .primary
+                .is_some()
+        });
         (!replicas.is_empty()).then(|| self.stage.rng.pick(&replicas))
     }
 
@@ -286,14 +321,19 @@ impl Scene<'_> {
 
     async fn shut_down(&self, client: usize) {
         let Process { redlock, life } = &self.stage.processes[client];
-        redlock.shutdown(Duration::from_secs(25)).await.expect("all locks are released");
+        redlock
+            .shutdown(Duration::from_secs(25))
+            .await
+            .expect("all locks are released");
         // Whatever the client has not done by now is lost with its process.
         life.end();
         self.monitor.lock().unwrap().members.remove(&client);
     }
 
     fn start(&mut self, client: usize) {
-        self.stage.sim.with(|world| world.lives[client] = Life::default());
+        self.stage
+            .sim
+            .with(|world| world.lives[client] = Life::default());
         self.stage.processes[client] = self.stage.start(client);
         self.work(client);
     }
@@ -307,13 +347,20 @@ impl Scene<'_> {
             let mut rng = self.stage.rng.fork();
             let work = async move {
                 while !redlock.client.table.is_shut_down() {
-                    let Ok(_guard) = queue.request(&redlock, &mut rng).await else { continue };
+                    let Ok(_guard) = queue.request(&redlock, &mut rng).await else {
+                        continue;
+                    };
                     monitor.lock().unwrap().moved.insert(queue, sim.now());
-                    monitor.lock().unwrap().members.insert(client, redlock.clone());
+                    monitor
+                        .lock()
+                        .unwrap()
+                        .members
+                        .insert(client, redlock.clone());
                     sleep(HOLD).await;
                 }
             };
-            self.workers.push(tokio::spawn(life.gate(Part::Callers, Box::pin(work))));
+            self.workers
+                .push(tokio::spawn(life.gate(Part::Callers, Box::pin(work))));
         }
     }
 
@@ -365,7 +412,11 @@ impl Monitor {
         }
 
         // A client that is shutting down leaves its partitions one after the other.
-        if self.members.values().any(|member| member.client.table.is_shut_down()) {
+        if self
+            .members
+            .values()
+            .any(|member| member.client.table.is_shut_down())
+        {
             self.reachable_from = now;
         }
 
@@ -381,7 +432,11 @@ impl Monitor {
         for queue in Queue::ALL {
             let moved = self.moved.get(&queue).copied().unwrap_or(0);
             if now > moved.max(self.last_incomplete) + LONGEST_STALL {
-                world.broken("L9", &[], format!("{queue:?} has stood still since {moved} ms"));
+                world.broken(
+                    "L9",
+                    &[],
+                    format!("{queue:?} has stood still since {moved} ms"),
+                );
             }
         }
     }
@@ -399,7 +454,11 @@ impl Monitor {
 
         let terms = self.terms.values().map(BTreeSet::len).max().unwrap_or(0);
         if terms > self.failovers + 1 {
-            world.broken("L10", &[], format!("{terms} terms after {} failovers", self.failovers));
+            world.broken(
+                "L10",
+                &[],
+                format!("{terms} terms after {} failovers", self.failovers),
+            );
         }
     }
 }
@@ -408,7 +467,11 @@ impl Monitor {
 fn is_at(primaries: &[ServerId], redlock: &FifoRedlock, world: &World) -> bool {
     let servers = &world.network.state().fleet.servers;
     redlock.client.tables().all(|table| {
-        let Some((run_id, _)) = table.nodes[0].trusted() else { return false };
-        primaries.iter().any(|primary| format!("{:040x}", servers[*primary].run_id) == run_id)
+        let Some((run_id, _)) = table.nodes[0].trusted() else {
+            return false;
+        };
+        primaries
+            .iter()
+            .any(|primary| format!("{:040x}", servers[*primary].run_id) == run_id)
     })
 }

@@ -17,8 +17,11 @@ use crate::testing::{
 /// The plots count time in *ticks*, which are tenths of the grace. A primary lease lasts two and a
 /// half of them.
 pub(super) fn setup(rng: &mut SeededRng) -> Setup {
-    let (topology, tick) =
-        if rng.is(40) { (Topology::Sentinel, 1200) } else { (Topology::Address, 3200) };
+    let (topology, tick) = if rng.is(40) {
+        (Topology::Sentinel, 1200)
+    } else {
+        (Topology::Address, 3200)
+    };
     Setup {
         topology: Some(topology),
         nodes: 1,
@@ -178,7 +181,9 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     let tick = stage.setup.grace / 10;
     let mut steps = draw(&mut stage.rng, tick);
     let resource = stage.rng.pick(&[0, 0, 0, SEMAPHORES]);
-    let holds = stage.rng.pick(&[2 * tick, 10 * tick, 100 * tick, 100 * tick]);
+    let holds = stage
+        .rng
+        .pick(&[2 * tick, 10 * tick, 100 * tick, 100 * tick]);
     let mut plot = Plot {
         stage,
         primaries: vec![(0, 0)],
@@ -191,15 +196,22 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
         resource,
         holds,
     };
-    let skews = steps.iter().map(|(_, step)| *step).filter(|step| matches!(step, Ahead(_)));
-    skews.chain([Detach(3), Leave(1), Leave(2)]).for_each(|step| plot.take(step));
+    let skews = steps
+        .iter()
+        .map(|(_, step)| *step)
+        .filter(|step| matches!(step, Ahead(_)));
+    skews
+        .chain([Detach(3), Leave(1), Leave(2)])
+        .for_each(|step| plot.take(step));
     steps.retain(|(_, step)| !matches!(step, Ahead(_)));
     plot.stage.mature().await;
     plot.take(Start(0));
 
     let end = steps.iter().map(|(at, _)| *at).max().unwrap_or(0) + 20 * tick;
     for now in (0..end).step_by(MOMENT as usize) {
-        let due = steps.iter().filter(|(at, _)| (now..now + MOMENT).contains(at));
+        let due = steps
+            .iter()
+            .filter(|(at, _)| (now..now + MOMENT).contains(at));
         due.for_each(|(_, step)| plot.take(*step));
         plot.resolve();
         sleep(Duration::from_millis(MOMENT)).await;
@@ -207,7 +219,9 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     for client in 0..CLIENTS {
         plot.stage.network().state().hosts[client].dns_delay = Duration::ZERO;
         (0..4).for_each(|server| plot.take(Heal(client, server)));
-        [Start(client), Rest(client)].into_iter().for_each(|step| plot.take(step));
+        [Start(client), Rest(client)]
+            .into_iter()
+            .for_each(|step| plot.take(step));
     }
     plot.workers
 }
@@ -216,8 +230,9 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
 fn draw(rng: &mut SeededRng, tick: Ms) -> Vec<(Ms, Step)> {
     let jitter = rng.pick(&[0, tick / 2, tick, 2 * tick]);
     let plot = rng.pick(PLOTS).iter();
-    let mut steps: Vec<_> =
-        plot.map(|(ticks, step)| (ticks * tick + rng.below(jitter), *step)).collect();
+    let mut steps: Vec<_> = plot
+        .map(|(ticks, step)| (ticks * tick + rng.below(jitter), *step))
+        .collect();
     for _ in 0..rng.pick(&[0, 0, 1, 3, 10]) {
         let (client, server) = (rng.below(CLIENTS as u64) as usize, rng.below(4) as usize);
         let (other, ticks) = (rng.below(4) as usize, rng.pick(&[1, 2, 4, 8, 14]));
@@ -264,8 +279,12 @@ impl Plot<'_> {
         sim.note(What::Fault("plot", format!("{step:?}")));
         let truth = self.stage.group.truth.clone();
         let fit_from = truth.lock().unwrap().fit_from.clone();
-        let is_replica =
-            |it: ServerId| network.state().fleet.servers[it].replication.primary.is_some();
+        let is_replica = |it: ServerId| {
+            network.state().fleet.servers[it]
+                .replication
+                .primary
+                .is_some()
+        };
         let has_sentinels = self.stage.setup.topology == Some(Topology::Sentinel);
         let is_settled = |ticks| {
             self.primaries.len() == 1 || self.primaries[self.primaries.len() - 1].1 + ticks <= now
@@ -296,12 +315,16 @@ impl Plot<'_> {
                 self.primaries.push((server, now));
                 network.change(|state| {
                     events::restart(state, server, Keeps::Nothing);
-                    let [old, new] =
-                        state.fleet.servers.get_disjoint_mut([primary, server]).unwrap();
+                    let [old, new] = state
+                        .fleet
+                        .servers
+                        .get_disjoint_mut([primary, server])
+                        .unwrap();
                     std::mem::swap(&mut old.announced_as, &mut new.announced_as);
                     let names = [(old.announced_as, primary), (new.announced_as, server)];
                     for host in &mut state.hosts {
-                        host.names.extend(names.map(|(name, it)| (host_name(name), [it].into())));
+                        host.names
+                            .extend(names.map(|(name, it)| (host_name(name), [it].into())));
                     }
                 });
             }
@@ -309,21 +332,31 @@ impl Plot<'_> {
             Misaddress(server) => {
                 // This breaks assumption 3. The other clients stay safe, unless their own address
                 // also fails them.
-                let builder = self.stage.builder(&[format!("redis://{}", host_name(server))]);
-                self.bystanders.push(run::start_client(&sim, CLIENTS - 1, builder));
+                let builder = self
+                    .stage
+                    .builder(&[format!("redis://{}", host_name(server))]);
+                self.bystanders
+                    .push(run::start_client(&sim, CLIENTS - 1, builder));
             }
             Stall(server) | Detach(server) => network.change(|state| {
                 let replica = &mut state.fleet.servers[server].replication;
                 replica.lag = Duration::MAX;
                 if let (Detach(_), Some(primary)) = (step, replica.primary) {
-                    state.fleet.servers[primary].replication.replicas.remove(&server);
+                    state.fleet.servers[primary]
+                        .replication
+                        .replicas
+                        .remove(&server);
                 }
             }),
             Follow(server, source)
                 if server != primary && server != source && !is_replica(source) =>
             {
                 if !is_replica(server) {
-                    truth.lock().unwrap().fit_from.insert(server, now + self.stage.group.demotion);
+                    truth
+                        .lock()
+                        .unwrap()
+                        .fit_from
+                        .insert(server, now + self.stage.group.demotion);
                 }
                 network.change(|state| {
                     state.fleet.servers[server].replication.lag = Duration::from_millis(2);
@@ -333,7 +366,9 @@ impl Plot<'_> {
             Snapshot => self.snapshot = Some(network.state().fleet.servers[0].store.clone()),
             Restore if primary == 0 && self.may_restart(0, Keeps::Keys) => {
                 network.change(|state| {
-                    let Some(snapshot) = self.snapshot.take() else { return };
+                    let Some(snapshot) = self.snapshot.take() else {
+                        return;
+                    };
                     count(PLOTTED);
                     state.stop(0);
                     state.fleet.start_from(0, snapshot);
@@ -378,8 +413,10 @@ impl Plot<'_> {
         let is_new = |(it, since): &(ServerId, Ms)| {
             *it == server && now < since + self.stage.takeover_delay()
         };
-        let has_record =
-            network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"));
+        let has_record = network.state().fleet.servers[server]
+            .store
+            .keys(0)
+            .any(|it| it.ends_with(":term"));
         // Without `wait_after_cold_start`, only the term record shows that a server has restarted.
         let is_noticed = self.stage.setup.cold != Some(false) || keeps == Keeps::Keys && has_record;
         is_noticed && !self.primaries[1..].iter().any(is_new)
@@ -391,7 +428,9 @@ impl Plot<'_> {
         let Process { redlock, life } = &self.stage.processes[client];
         let request = redlock.lock(format!("own{client}"), Duration::from_millis(10 * tick));
         let work = async move {
-            let Ok(mut ticket) = request.enqueue().await else { return };
+            let Ok(mut ticket) = request.enqueue().await else {
+                return;
+            };
             sleep(Duration::from_millis(3 * tick)).await;
             let _guard = ticket.acquire().await;
             sleep(Duration::from_millis(15 * tick)).await;
@@ -403,7 +442,12 @@ impl Plot<'_> {
     fn resolve(&mut self) {
         let (now, lag) = (self.stage.sim.now(), self.stage.setup.lag - MOMENT);
         let primary = self.primaries[self.primaries.len() - 1].0;
-        let oldest = self.primaries.iter().rfind(|(_, since)| since + lag <= now).unwrap().0;
+        let oldest = self
+            .primaries
+            .iter()
+            .rfind(|(_, since)| since + lag <= now)
+            .unwrap()
+            .0;
         let network = self.stage.network();
         let state = &mut *network.state();
         for (host, lags) in state.hosts.iter_mut().zip(self.lags) {
@@ -411,7 +455,11 @@ impl Plot<'_> {
             host.names.insert(ENDPOINT.to_owned(), [server].into());
         }
         for sentinel in state.fleet.servers.iter_mut().skip(4) {
-            sentinel.view[0] = Shard { primary, epoch: self.epoch, slots: 0..0 };
+            sentinel.view[0] = Shard {
+                primary,
+                epoch: self.epoch,
+                slots: 0..0,
+            };
         }
     }
 
@@ -429,14 +477,22 @@ impl Plot<'_> {
         std::mem::take(&mut self.rests[client]).store(true, Ordering::Relaxed);
         let (Process { redlock, life }, sim) =
             (self.stage.processes[client].clone(), self.stage.sim.clone());
-        let (rests, mut rng, resource, holds) =
-            (self.rests[client].clone(), self.stage.rng.fork(), self.resource, self.holds);
+        let (rests, mut rng, resource, holds) = (
+            self.rests[client].clone(),
+            self.stage.rng.fork(),
+            self.resource,
+            self.holds,
+        );
         let work = async move {
             while !rests.load(Ordering::Relaxed) && !redlock.client.table.is_shut_down() {
                 let ttl = rng.pick(&[4 * tick, 10 * tick, 10 * tick]);
                 let permits = (resource == SEMAPHORES).then_some((2, 3));
                 let shared = permits.is_some() || rng.is(15);
-                let call = Call { shared, permits, ..Call::new(client, resource, Kind::Lock, ttl) };
+                let call = Call {
+                    shared,
+                    permits,
+                    ..Call::new(client, resource, Kind::Lock, ttl)
+                };
                 let call = sim.with(|world| world.call(call));
                 let (name, ttl) = (format!("r{resource}"), Duration::from_millis(ttl));
                 let request = match permits {
@@ -454,7 +510,8 @@ impl Plot<'_> {
                 }
             }
         };
-        self.workers.push(tokio::spawn(life.gate(Part::Callers, Box::pin(work))));
+        self.workers
+            .push(tokio::spawn(life.gate(Part::Callers, Box::pin(work))));
     }
 }
 

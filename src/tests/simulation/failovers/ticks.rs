@@ -22,10 +22,19 @@ const CRON: usize = CLIENTS - 1;
 /// Plays the ticks, and returns the tasks that judge them.
 pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     // Sometimes no service runs, so that no member notices a replica leave.
-    let hosts = if stage.rng.is(25) { [CRON; CLIENTS] } else { [0, 1, CRON] };
+    let hosts = if stage.rng.is(25) {
+        [CRON; CLIENTS]
+    } else {
+        [0, 1, CRON]
+    };
     if hosts[0] == CRON {
-        join_all(stage.processes.drain(..).map(async |it| it.redlock.shutdown(SERVER_WAIT).await))
-            .await;
+        join_all(
+            stage
+                .processes
+                .drain(..)
+                .map(async |it| it.redlock.shutdown(SERVER_WAIT).await),
+        )
+        .await;
     }
     let (period, fails_at) = (stage.rng.pick(&[300, 1500]), stage.rng.below(TICKS));
     let mut judges = Vec::new();
@@ -60,7 +69,10 @@ fn attempt(
 ) -> JoinHandle<Result<bool, Error>> {
     let late = Duration::from_millis(stage.rng.pick(&[0, 0, 40, 5000]));
     let (sim, is_abrupt) = (stage.sim.clone(), stage.rng.is(50));
-    let (service, builder) = (stage.processes.get(host).cloned(), stage.builder(&stage.urls()));
+    let (service, builder) = (
+        stage.processes.get(host).cloned(),
+        stage.builder(&stage.urls()),
+    );
     tokio::spawn(async move {
         sleep(late).await;
         let Process { redlock, life } = match service.filter(|_| host != CRON) {
@@ -78,7 +90,11 @@ fn attempt(
             1 => redlock.semaphore(name, 1).acquire(ttl),
             _ => redlock.lock_all([format!("{name}a"), format!("{name}b")], ttl),
         };
-        let guard = request.min_hold(MIN_HOLD).wait_for_servers(SERVER_WAIT).try_acquire().await;
+        let guard = request
+            .min_hold(MIN_HOLD)
+            .wait_for_servers(SERVER_WAIT)
+            .try_acquire()
+            .await;
         let has_run = guard.as_ref().map(Option::is_some).map_err(Clone::clone);
         if host == CRON && is_abrupt && matches!(has_run, Ok(true)) {
             life.end();
@@ -104,9 +120,13 @@ async fn judge(sim: Sim, tick: u64, kind: u64, tries: [JoinHandle<Result<bool, E
 
 /// Resets or cuts one client's connections.
 fn disconnect(world: &mut World) {
-    let (client, lasts) =
-        (world.rng.below(CLIENTS as u64) as usize, world.rng.pick(&[0, 3000, 12_000]));
-    let directions = world.rng.pick(&[[true, false], [false, true], [true, true]]);
+    let (client, lasts) = (
+        world.rng.below(CLIENTS as u64) as usize,
+        world.rng.pick(&[0, 3000, 12_000]),
+    );
+    let directions = world
+        .rng
+        .pick(&[[true, false], [false, true], [true, true]]);
     let servers = world.network.state().fleet.servers.len();
     for server in 0..servers {
         match lasts {

@@ -25,9 +25,11 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
                 }
                 What::Had(..) | What::Given(_) | What::Failed(..) => break,
                 // A retried first round gets a new ticket if its place is gone.
-                What::Out { node, why: Out::Own | Out::Expired { vote: false, .. }, .. }
-                    if !recorded =>
-                {
+                What::Out {
+                    node,
+                    why: Out::Own | Out::Expired { vote: false, .. },
+                    ..
+                } if !recorded => {
                     numbers.remove(&node);
                 }
                 What::Queues { node, ticket, .. } => {
@@ -76,7 +78,13 @@ pub(super) fn c4(history: &History) -> Vec<Violation> {
         if history.call(call).several || !settings.waits_in_time(history.call(call).first) {
             continue;
         }
-        let Settings { ephemeral, poll, node_timeout, delay, .. } = settings;
+        let Settings {
+            ephemeral,
+            poll,
+            node_timeout,
+            delay,
+            ..
+        } = settings;
         let bound = ephemeral + poll + 2 * node_timeout + 6 * delay;
         let mut has: BTreeMap<usize, Ms> = BTreeMap::new();
         let mut polled = 0;
@@ -86,7 +94,8 @@ pub(super) fn c4(history: &History) -> Vec<Violation> {
                 What::Polled(_) => polled = note.at,
                 // The client counts the vote only once the node is past its grace.
                 What::Votes { node, up_since, .. } => {
-                    has.entry(node).or_insert(note.at.max(settings.counts_from(up_since)));
+                    has.entry(node)
+                        .or_insert(note.at.max(settings.counts_from(up_since)));
                 }
                 // The request has given the vote back.
                 What::Queues { node, .. } => drop(has.remove(&node)),
@@ -128,7 +137,11 @@ fn was_cut_off(history: &History, call: u16, votes: &BTreeMap<usize, Ms>, since:
     let is_cut = |voter: &usize| {
         let before = history.notes.iter().rev().filter(|note| note.at <= since);
         let mut cuts = before.filter_map(|note| match note.what {
-            What::Cut { client, node, is_cut } if (client, node) == (own, *voter) => Some(is_cut),
+            What::Cut {
+                client,
+                node,
+                is_cut,
+            } if (client, node) == (own, *voter) => Some(is_cut),
             _ => None,
         });
         cuts.next() == Some(true)

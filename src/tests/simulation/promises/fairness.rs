@@ -14,7 +14,11 @@ use crate::tests::simulation::history::{History, Ms, Note, Out, Violation, What}
 /// off the nodes. F2 and S4 check why a ticket is missing on a node.
 pub(super) fn f1(history: &History) -> Vec<Violation> {
     let mut found = passed(history, "F1", 0);
-    found.extend(history.numbered().filter_map(|(call, _)| unrecorded(history, call)));
+    found.extend(
+        history
+            .numbered()
+            .filter_map(|(call, _)| unrecorded(history, call)),
+    );
     found
 }
 
@@ -30,7 +34,9 @@ fn unrecorded(history: &History, call: u16) -> Option<Violation> {
             // The history does not record the ticket under which a vote was given.
             What::Votes { .. } => return None,
             What::Recorded(_)
-                if nodes.values().all(|on| on.len() < history.settings_of(call).quorum) =>
+                if nodes
+                    .values()
+                    .all(|on| on.len() < history.settings_of(call).quorum) =>
             {
                 let what = format!("call {call} has its ticket, but the nodes have had {nodes:?}");
                 return Some(broken("F1", note.at, &[call], what));
@@ -49,8 +55,14 @@ pub(super) fn f5(history: &History) -> Vec<Violation> {
 /// order.
 pub(super) fn f7(history: &History) -> Vec<Violation> {
     let limit = |call: u16| {
-        let rivals = history.calls.iter().filter(|it| it.resource == history.call(call).resource);
-        rivals.filter_map(|it| Some(it.permits?.1)).max().unwrap_or(0)
+        let rivals = history
+            .calls
+            .iter()
+            .filter(|it| it.resource == history.call(call).resource);
+        rivals
+            .filter_map(|it| Some(it.permits?.1))
+            .max()
+            .unwrap_or(0)
     };
     let weight = |call: &u16| history.call(*call).permits.map_or(0, |(weight, _)| weight);
     let mut found = passed(history, "F7", 2);
@@ -113,7 +125,11 @@ fn end_of(history: &History, call: u16) -> Ms {
         What::Crashed(other) => *other == client,
         _ => false,
     };
-    history.notes.iter().find(ends).map_or(Ms::MAX, |note| note.at)
+    history
+        .notes
+        .iter()
+        .find(ends)
+        .map_or(Ms::MAX, |note| note.at)
 }
 
 /// Whether a request had the votes of a quorum while nobody polled it, before `to` (C4).
@@ -249,9 +265,11 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
 fn in_queue_since(history: &History, call: u16, quorum: usize) -> Option<Ms> {
     let change = |note: &Note| match note.what {
         What::Queues { node, .. } | What::Votes { node, .. } => Some((note.at, true, node)),
-        What::Out { node, why: Out::Expired { ago, .. }, .. } => {
-            Some((note.at.saturating_sub(ago), false, node))
-        }
+        What::Out {
+            node,
+            why: Out::Expired { ago, .. },
+            ..
+        } => Some((note.at.saturating_sub(ago), false, node)),
         What::Out { node, .. } => Some((note.at, false, node)),
         _ => None,
     };

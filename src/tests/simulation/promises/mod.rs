@@ -28,13 +28,21 @@ const VALIDATORS: &[fn(&History) -> Vec<Violation>] = &[
 
 /// All violations in a history, including those of promises that its faults void.
 pub(super) fn violations(history: &History) -> impl Iterator<Item = Violation> {
-    let noted = history.notes.iter().filter_map(|Note { at, what }| match what {
-        What::Broken(promise, calls, what) => Some(broken(promise, *at, calls, what.clone())),
-        _ => None,
-    });
+    let noted = history
+        .notes
+        .iter()
+        .filter_map(|Note { at, what }| match what {
+            What::Broken(promise, calls, what) => Some(broken(promise, *at, calls, what.clone())),
+            _ => None,
+        });
     noted.chain(VALIDATORS.iter().flat_map(|validate| validate(history)))
 }
 
 fn broken(promise: &'static str, at: Ms, calls: &[u16], what: String) -> Violation {
-    Violation { promise, at, what, calls: calls.to_vec() }
+    Violation {
+        promise,
+        at,
+        what,
+        calls: calls.to_vec(),
+    }
 }

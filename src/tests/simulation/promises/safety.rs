@@ -19,7 +19,9 @@ pub(super) fn s6(history: &History) -> Vec<Violation> {
 fn overlaps(history: &History, promise: &'static str, readers: usize) -> Vec<Violation> {
     let mut found = Vec::new();
     each_grant(history, |at, call, _, beside| {
-        if let Some(other) = beside.iter().find(|other| history.readers([**other, call]) == readers)
+        if let Some(other) = beside
+            .iter()
+            .find(|other| history.readers([**other, call]) == readers)
         {
             let what = format!("the guards of calls {other} and {call} are valid at once");
             found.push(broken(promise, at, &[*other, call], what));
@@ -77,7 +79,9 @@ fn falls(history: &History, promise: &'static str, readers: usize) -> Vec<Violat
         let What::Had(call, token) = what else {
             continue;
         };
-        let Call { resource, shared, .. } = *history.call(*call);
+        let Call {
+            resource, shared, ..
+        } = *history.call(*call);
         for (_, (earlier, other)) in highest.range((resource, false)..=(resource, true)) {
             if earlier >= token && history.readers([*other, *call]) == readers {
                 let what =
@@ -88,7 +92,12 @@ fn falls(history: &History, promise: &'static str, readers: usize) -> Vec<Violat
         let highest = highest.entry((resource, shared)).or_default();
         *highest = (*highest).max((*token, *call));
         if *token >= TOO_HIGH {
-            found.push(broken(promise, *at, &[*call], format!("token {token} is too high")));
+            found.push(broken(
+                promise,
+                *at,
+                &[*call],
+                format!("token {token} is too high"),
+            ));
         }
     }
     found
@@ -118,8 +127,9 @@ pub(super) fn in_sequence(history: &History) -> Vec<Violation> {
             }
             What::Over(call) | What::Releases(call) => {
                 if let Some(token) = out.remove(call) {
-                    let highest =
-                        over.entry(history.call(*call).resource).or_insert((token, *call));
+                    let highest = over
+                        .entry(history.call(*call).resource)
+                        .or_insert((token, *call));
                     *highest = (*highest).max((token, *call));
                 }
             }
@@ -167,16 +177,32 @@ pub(super) fn s8(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut granted: Vec<(Ms, u16, u64)> = Vec::new();
     each_grant(history, |at, call, token, beside| {
-        let Call { resource, asked, permits: Some(_), .. } = *history.call(call) else { return };
-        let named = history.numbered().filter(|(_, it)| it.resource == resource && it.asked <= at);
+        let Call {
+            resource,
+            asked,
+            permits: Some(_),
+            ..
+        } = *history.call(call)
+        else {
+            return;
+        };
+        let named = history
+            .numbered()
+            .filter(|(_, it)| it.resource == resource && it.asked <= at);
         let limit = named.map(|(other, _)| permits(other).1).max().unwrap_or(0);
         let calls = [beside, &[call]].concat();
         let weight: u32 = calls.iter().map(|call| permits(*call).0).sum();
         if weight > limit {
-            found.push(broken("S8", at, &calls, format!("{weight} of {limit} permits are valid")));
+            found.push(broken(
+                "S8",
+                at,
+                &calls,
+                format!("{weight} of {limit} permits are valid"),
+            ));
         }
-        let mut earlier =
-            granted.iter().filter(|it| it.0 < asked && history.call(it.1).resource == resource);
+        let mut earlier = granted
+            .iter()
+            .filter(|it| it.0 < asked && history.call(it.1).resource == resource);
         if let Some((_, other, high)) = earlier.find(|it| it.2 >= token) {
             let what =
                 format!("call {call} got token {token}, but asked when call {other} had {high}");

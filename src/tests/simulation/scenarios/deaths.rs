@@ -8,9 +8,15 @@ impl Scenario<'_> {
     pub(super) async fn dead_holder(&mut self) {
         self.minority_falls_sick();
         // The waiter's keep-alives are far apart, so that they do not stand in for its polls.
-        let lasting = Settings { ephemeral: 4000, ..self.stage.settings().clone() };
-        let (ttl, dead, next) =
-            (self.rng.between(200, 4000), self.enter(), self.enter_with(lasting));
+        let lasting = Settings {
+            ephemeral: 4000,
+            ..self.stage.settings().clone()
+        };
+        let (ttl, dead, next) = (
+            self.rng.between(200, 4000),
+            self.enter(),
+            self.enter_with(lasting),
+        );
         self.one_may_read(&[dead, next]);
         let handed = self.rng.is(60);
         let before = self.enter();
@@ -35,7 +41,14 @@ impl Scenario<'_> {
         let served = self.served(waits).await;
         let renewal = self.stage.settings().node_timeout;
         let bound = ttl + renewal + ttl / 100 + self.poll() + self.round_trips(3) + self.sick;
-        self.tell("L2", vec![first, second], died, served, bound, "the holder died");
+        self.tell(
+            "L2",
+            vec![first, second],
+            died,
+            served,
+            bound,
+            "the holder died",
+        );
     }
 
     /// F3: all dead waiters together delay the next live one by one lease period, even if no node
@@ -77,23 +90,41 @@ impl Scenario<'_> {
         // A keep-alive that was in flight when they died may still run until its deadline.
         let lease = self.period(3000) * 101 / 100 + settings.node_timeout;
         // A dead reader may still join another one when the places between them expire.
-        let readers = self
-            .stage
-            .sim
-            .with(|world| calls.iter().filter(|call| world.history.call(**call).shared).count());
+        let readers = self.stage.sim.with(|world| {
+            calls
+                .iter()
+                .filter(|call| world.history.call(**call).shared)
+                .count()
+        });
         let joining = if readers > 1 { settings.ephemeral } else { 0 };
         let bound = lease + joining + self.poll() + self.round_trips(4);
-        self.tell("F3", calls, free, served, bound, "all waiters ahead were dead");
+        self.tell(
+            "F3",
+            calls,
+            free,
+            served,
+            bound,
+            "all waiters ahead were dead",
+        );
     }
 
     /// F3: the waiters of dead processes, which listened for their turn, cost nothing (R4).
     pub(super) async fn dead_process(&mut self) {
         // The dead waiters' places outlast both the bound and the time that the nodes need to
         // notice.
-        let long = Settings { ephemeral: 8000, ..self.stage.settings().clone() };
+        let long = Settings {
+            ephemeral: 8000,
+            ..self.stage.settings().clone()
+        };
         let (holder, live) = (self.enter(), self.enter());
-        let processes = if self.rng.is(60) { 1 } else { self.rng.between(2, 30) };
-        let dead: Vec<usize> = (0..processes).map(|_| self.enter_with(long.clone())).collect();
+        let processes = if self.rng.is(60) {
+            1
+        } else {
+            self.rng.between(2, 30)
+        };
+        let dead: Vec<usize> = (0..processes)
+            .map(|_| self.enter_with(long.clone()))
+            .collect();
         let (first, guard) = self.lock(holder, 3000).await;
         let mut calls = vec![first];
         let mut dying = Vec::new();
@@ -112,13 +143,25 @@ impl Scenario<'_> {
         self.releases(first, guard).await;
         let served = self.served(waits).await;
         let bound = self.round_trips(5);
-        self.tell("F3", calls, free, served, bound, "the processes of all waiters ahead were dead");
+        self.tell(
+            "F3",
+            calls,
+            free,
+            served,
+            bound,
+            "the processes of all waiters ahead were dead",
+        );
     }
 
     /// F3: a waiter wins a vote in its first round, waits with it, and dies. The next one needs
     /// that vote.
     pub(super) async fn dies_with_a_first_vote(&mut self) {
-        let Settings { nodes, quorum, node_timeout, .. } = *self.stage.settings();
+        let Settings {
+            nodes,
+            quorum,
+            node_timeout,
+            ..
+        } = *self.stage.settings();
         let minority = nodes - quorum;
         let (holder, dead, next) = (self.enter(), self.enter(), self.enter());
         self.cut(holder, 0..minority, true);
@@ -155,12 +198,21 @@ impl Scenario<'_> {
         // After a shorter pause, the waiter could wake just in time to be first again.
         let sleeps = bound + self.rng.below(ephemeral / 2);
         let on = format!("client {sleeper}, for a scenario");
-        self.stage.sim.with(|world| chaos::pause(world, sleeper, sleeps, on));
+        self.stage
+            .sim
+            .with(|world| chaos::pause(world, sleeper, sleeps, on));
         self.releases(first, guard).await;
         let free = self.now();
         let served = timeout(NEVER, comes).await.ok().and_then(Result::ok);
         let at = served.as_ref().map(|_| self.now());
-        self.tell("F3", vec![first, second, third], free, at, bound, "the waiter ahead slept");
+        self.tell(
+            "F3",
+            vec![first, second, third],
+            free,
+            at,
+            bound,
+            "the waiter ahead slept",
+        );
         // Wait until all delayed pushes have arrived.
         sleep(Duration::from_millis(2 * ephemeral)).await;
         if let Some(guard) = served {
@@ -206,14 +258,23 @@ impl Scenario<'_> {
         self.dies(dead);
         drop(guard);
         for node in 0..self.stage.settings().nodes {
-            self.stage.sim.with(|world| chaos::delete(world, node, self.resource));
+            self.stage
+                .sim
+                .with(|world| chaos::delete(world, node, self.resource));
         }
         let (second, guard) = self.lock(reader, TTL).await;
         self.releases(second, guard).await;
         let (free, (last, waits)) = (self.now(), self.waits(writer, TTL));
         let served = self.served(waits).await;
         let bound = self.poll() + self.round_trips(6);
-        self.tell("L1", vec![first, second, last], free, served, bound, "the last reader had left");
+        self.tell(
+            "L1",
+            vec![first, second, last],
+            free,
+            served,
+            bound,
+            "the last reader had left",
+        );
     }
 
     /// L8: the first in the queue for permits dies, and the next one waits for a lease period at
@@ -230,6 +291,13 @@ impl Scenario<'_> {
         self.let_go(first, held);
         let served = self.served(waits).await;
         let bound = self.period(TTL) * 101 / 100 + self.poll() + self.round_trips(8);
-        self.tell("L8", vec![second, third], died, served, bound, "the first in the queue died");
+        self.tell(
+            "L8",
+            vec![second, third],
+            died,
+            served,
+            bound,
+            "the first in the queue died",
+        );
     }
 }

@@ -34,7 +34,11 @@ impl Scenario<'_> {
         let process = self.enter_with(settings);
         self.slow(process, |_| (delay, delay));
         let ttl = self.rng.between(12 * trip + 100, 5000);
-        let before = if self.rng.is(60) { Some(self.lock(holder, 3000).await) } else { None };
+        let before = if self.rng.is(60) {
+            Some(self.lock(holder, 3000).await)
+        } else {
+            None
+        };
         let (call, mut ticket) = self.ticket(process, ttl).await;
         self.note(What::Unpolled(call));
         if let Some((first, guard)) = before {
@@ -52,7 +56,14 @@ impl Scenario<'_> {
         self.note(What::Polled(call));
         let acquired = Cut::new(ticket.acquire(), u64::MAX, call);
         let Ok(Some(Ok(guard))) = timeout(NEVER, acquired).await else {
-            return self.tell("L6", vec![call], 0, Some(1), 0, "a grant was not had in a minute");
+            return self.tell(
+                "L6",
+                vec![call],
+                0,
+                Some(1),
+                0,
+                "a grant was not had in a minute",
+            );
         };
         let guard = std::sync::Arc::new(guard);
         self.stage.sim.follow(call, &guard);
@@ -60,7 +71,9 @@ impl Scenario<'_> {
         let mut what = "its grant was taken late";
         if self.rng.is(40) {
             let other = self.rng.between(12 * trip + 100, 6000);
-            self.stage.sim.changes(call, |it| it.longest = it.longest.max(other));
+            self.stage
+                .sim
+                .changes(call, |it| it.longest = it.longest.max(other));
             let extends = guard.extend(Duration::from_millis(other));
             if let Some(Ok(())) = Cut::new(extends, u64::MAX, call).await {
                 self.stage.sim.changes(call, |it| it.extended(other));
@@ -93,7 +106,10 @@ impl Scenario<'_> {
             }
         }
         // The lease rests on a bare quorum for no longer than this.
-        let few = Settings { delay: FAR, ..Settings::default() };
+        let few = Settings {
+            delay: FAR,
+            ..Settings::default()
+        };
         while !waiting.is_empty() {
             let each = waiting.iter_mut().map(|(_, (_, served))| served);
             let next = timeout(NEVER, futures::future::select_all(each)).await;
@@ -104,7 +120,9 @@ impl Scenario<'_> {
             sleep(Duration::from_millis(2 * few.few())).await;
             let node = self.rng.below(self.stage.settings().nodes as u64) as usize;
             let resource = self.resource;
-            self.stage.sim.with(|world| chaos::delete(world, node, resource));
+            self.stage
+                .sim
+                .with(|world| chaos::delete(world, node, resource));
             // Wait for the next renewal.
             sleep(Duration::from_millis(ttl / 3 + few.few())).await;
             self.is_kept(call, &guard, "one node lost its key");
@@ -122,18 +140,30 @@ impl Scenario<'_> {
         let (waiting, waits) = self.waits(waiter, ttl);
         // Wait as long before the first restart as between restarts: a node that the waiter reached
         // first must be repaired, too.
-        sleep(Duration::from_millis(ttl / 3 + self.stage.settings().slack())).await;
+        sleep(Duration::from_millis(
+            ttl / 3 + self.stage.settings().slack(),
+        ))
+        .await;
         for node in 0..self.stage.settings().nodes {
             let down = self.rng.below(ttl / 4);
             let on = format!("node {node}, one after the other");
-            self.stage.sim.with(|world| chaos::crash(world, node, down, Memory::Empty, on));
+            self.stage
+                .sim
+                .with(|world| chaos::crash(world, node, down, Memory::Empty, on));
             let repaired = down + 1000.max(ttl / 3) + self.stage.settings().slack();
             sleep(Duration::from_millis(repaired)).await;
         }
         let start = self.now();
         let lost = if guard.is_held() { 0 } else { 1 };
         let calls = vec![call, waiting];
-        self.tell("L5", calls, start, Some(start + lost), 0, "every node restarted");
+        self.tell(
+            "L5",
+            calls,
+            start,
+            Some(start + lost),
+            0,
+            "every node restarted",
+        );
         drop(waits);
         self.releases(call, guard).await;
     }
@@ -170,20 +200,30 @@ impl Scenario<'_> {
         let settings = self.stage.settings().clone();
         let minority = settings.nodes - settings.quorum;
         let long = settings.grace.clamp(600, 8000);
-        let (holder, waiter) =
-            (self.enter(), self.enter_with(Settings { ephemeral: long, ..settings }));
+        let (holder, waiter) = (
+            self.enter(),
+            self.enter_with(Settings {
+                ephemeral: long,
+                ..settings
+            }),
+        );
         self.one_may_read(&[holder, waiter]);
         let short = self.rng.between(300, 600);
         let (first, guard) = self.lock(holder, short).await;
         let (second, waits) = self.waits(waiter, long);
         sleep(Duration::from_millis(self.round_trips(4))).await;
         self.cut(holder, 0..minority, true);
-        sleep(Duration::from_millis(short + self.poll() + self.round_trips(4))).await;
+        sleep(Duration::from_millis(
+            short + self.poll() + self.round_trips(4),
+        ))
+        .await;
         self.cut(waiter, 0..minority, true);
         self.cut(holder, 0..minority, false);
         for node in 0..minority {
             let on = format!("node {node}, unseen by the waiter");
-            self.stage.sim.with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
+            self.stage
+                .sim
+                .with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
         }
         sleep(self.rng.millis(3500)).await;
         self.cut(holder, minority..2 * minority, true);
@@ -200,20 +240,31 @@ impl Scenario<'_> {
     pub(super) async fn shifting_views(&mut self) {
         let settings = self.stage.settings().clone();
         let (nodes, long) = (settings.nodes, settings.grace);
-        let processes = [self.enter(), self.enter_with(Settings { ephemeral: long, ..settings })];
+        let processes = [
+            self.enter(),
+            self.enter_with(Settings {
+                ephemeral: long,
+                ..settings
+            }),
+        ];
         self.one_may_read(&processes);
         let ttl = self.rng.between(300, long);
         let (first, guard) = self.lock(processes[0], ttl).await;
         let (second, waits) = self.waits(processes[1], long);
         for _ in 0..self.rng.between(3, 10) {
-            let (node, sees) = (self.rng.below(nodes as u64) as usize, self.rng.pick(&processes));
+            let (node, sees) = (
+                self.rng.below(nodes as u64) as usize,
+                self.rng.pick(&processes),
+            );
             for process in processes {
                 self.cut(process, node..node + 1, process != sees);
             }
             // One server keeps running, so that the others are never taken for a new deployment.
             if node > 0 && self.rng.is(50) {
                 let on = format!("node {node}, seen by client {sees} only");
-                self.stage.sim.with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
+                self.stage
+                    .sim
+                    .with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
             }
             if self.rng.is(15) {
                 let lasts = self.rng.below(long);

@@ -24,7 +24,10 @@ impl Scenario<'_> {
         // and renewals of earlier guards. This timeout would still be too short if a large burst
         // were sent all at once.
         let node_timeout = settings.round_trip() + 2048 * cost / 1000;
-        let process = self.enter_with(Settings { node_timeout, ..settings });
+        let process = self.enter_with(Settings {
+            node_timeout,
+            ..settings
+        });
         let base = self.resource + 1000;
         let calls: Vec<u16> = (0..many)
             .map(|place| {
@@ -86,18 +89,29 @@ impl Scenario<'_> {
         }
         let many = self.rng.between(100, 400) as usize;
         let settings = self.stage.settings().clone();
-        let settings = Settings { ephemeral: 4000, ..settings };
+        let settings = Settings {
+            ephemeral: 4000,
+            ..settings
+        };
         // A node must keep up with the keep-alives: three for each place in each waiter ttl.
         let lease = settings.valid(settings.ephemeral);
         let most = lease * 1000 / (8 * many as Ms);
         let cost = self.rng.pick(&[100, 300, 1000]).min(most);
         // L1 assumes that a node runs the commands in flight in time.
-        let node_timeout =
-            settings.node_timeout.max(settings.round_trip() + 2 * many as Ms * cost / 1000);
-        let (holder, process) =
-            (self.enter(), self.enter_with(Settings { node_timeout, ..settings }));
+        let node_timeout = settings
+            .node_timeout
+            .max(settings.round_trip() + 2 * many as Ms * cost / 1000);
+        let (holder, process) = (
+            self.enter(),
+            self.enter_with(Settings {
+                node_timeout,
+                ..settings
+            }),
+        );
         let (first, guard) = self.lock(holder, 20_000).await;
-        let calls: Vec<u16> = (0..many).map(|_| self.call(process, Kind::Enqueue, 4000)).collect();
+        let calls: Vec<u16> = (0..many)
+            .map(|_| self.call(process, Kind::Enqueue, 4000))
+            .collect();
         self.cost(cost);
         let start = self.now();
         let once = many as Ms * cost / 1000;
@@ -144,7 +158,10 @@ impl Scenario<'_> {
         let ours = first..=last;
         let left =
             |server: &mut Server, now| server.standing(now).iter().any(|call| ours.contains(call));
-        self.when(end, |world, now| !world.servers.iter_mut().any(|server| left(server, now))).await
+        self.when(end, |world, now| {
+            !world.servers.iter_mut().any(|server| left(server, now))
+        })
+        .await
     }
 
     /// Waits until `is_so` holds, and returns the time. Gives up at `end`.

@@ -74,8 +74,14 @@ async fn within_life<F: Future>(life: &Life, future: F) -> F::Output {
 pub(super) async fn run(stage: &Stage, rng: &mut SeededRng, processes: &mut Vec<Process>) {
     sleep(stage.past_grace()).await;
     for turn in 0..3 {
-        let mut scenario =
-            Scenario { stage, rng, processes, resource: 10 + turn, sick: 0, readers: Vec::new() };
+        let mut scenario = Scenario {
+            stage,
+            rng,
+            processes,
+            resource: 10 + turn,
+            sick: 0,
+            readers: Vec::new(),
+        };
         scenario.go().await;
         stage.sim.with(chaos::heal);
         sleep(stage.past_grace()).await;
@@ -127,7 +133,13 @@ impl Scenario<'_> {
     }
 
     fn enter_with(&mut self, settings: Settings) -> usize {
-        self.processes.push(self.stage.enter(Settings { room: 10_000, ..settings }, None));
+        self.processes.push(self.stage.enter(
+            Settings {
+                room: 10_000,
+                ..settings
+            },
+            None,
+        ));
         self.processes.len() - 1
     }
 
@@ -138,13 +150,22 @@ impl Scenario<'_> {
 
     fn call(&self, client: usize, kind: Kind, ttl: Ms) -> u16 {
         let shared = self.readers.contains(&client);
-        let call = Call { shared, ..Call::new(client, self.resource, kind, ttl) };
+        let call = Call {
+            shared,
+            ..Call::new(client, self.resource, kind, ttl)
+        };
         self.stage.sim.with(|world| world.call(call))
     }
 
     fn request(&self, process: usize, ttl: Ms) -> LockRequest {
-        let lock = self.processes[process].redlock.lock(self.name(), Duration::from_millis(ttl));
-        if self.readers.contains(&process) { lock.shared() } else { lock }
+        let lock = self.processes[process]
+            .redlock
+            .lock(self.name(), Duration::from_millis(ttl));
+        if self.readers.contains(&process) {
+            lock.shared()
+        } else {
+            lock
+        }
     }
 
     fn name(&self) -> String {
@@ -169,9 +190,17 @@ impl Scenario<'_> {
     fn waits_for_permits(&self, process: usize, weight: u32, limit: u32) -> Waiting {
         let resource = SEMAPHORES + self.resource;
         let call = Call::new(process, resource, Kind::Lock, TTL);
-        let call = Call { shared: true, permits: Some((weight, limit)), ..call };
-        let semaphore = self.processes[process].redlock.semaphore(format!("r{resource}"), limit);
-        let request = semaphore.acquire_many(weight, Duration::from_millis(TTL)).wait_forever();
+        let call = Call {
+            shared: true,
+            permits: Some((weight, limit)),
+            ..call
+        };
+        let semaphore = self.processes[process]
+            .redlock
+            .semaphore(format!("r{resource}"), limit);
+        let request = semaphore
+            .acquire_many(weight, Duration::from_millis(TTL))
+            .wait_forever();
         let call = self.stage.sim.with(|world| world.call(call));
         self.asks(process, call, request)
     }
@@ -200,7 +229,13 @@ impl Scenario<'_> {
 
     async fn lock(&self, process: usize, ttl: Ms) -> (u16, Arc<LockGuard>) {
         let (call, served) = self.waits(process, ttl);
-        (call, timeout(NEVER, served).await.expect("in time").expect("a guard"))
+        (
+            call,
+            timeout(NEVER, served)
+                .await
+                .expect("in time")
+                .expect("a guard"),
+        )
     }
 
     async fn ticket(&self, process: usize, ttl: Ms) -> (u16, Ticket) {
@@ -256,7 +291,9 @@ impl Scenario<'_> {
 
     async fn served(&self, waits: oneshot::Receiver<Arc<LockGuard>>) -> Option<Ms> {
         let served = timeout(NEVER, waits).await;
-        served.is_ok_and(|served| served.is_ok()).then(|| self.now())
+        served
+            .is_ok_and(|served| served.is_ok())
+            .then(|| self.now())
     }
 
     fn now(&self) -> Ms {
@@ -342,7 +379,9 @@ impl Scenario<'_> {
     fn change_links(&mut self, client: usize, mut change: impl FnMut(&mut Link, &mut SeededRng)) {
         for node in 0..self.stage.settings().nodes {
             let rng = &mut *self.rng;
-            self.stage.sim.with(|world| world.change_link(client, node, |link| change(link, rng)));
+            self.stage
+                .sim
+                .with(|world| world.change_link(client, node, |link| change(link, rng)));
         }
     }
 
@@ -353,7 +392,11 @@ impl Scenario<'_> {
                 world.change_link(process, node, |it| {
                     (it.blocks_commands, it.blocks_replies) = (is_cut, is_cut)
                 });
-                world.note(What::Cut { client: process, node, is_cut });
+                world.note(What::Cut {
+                    client: process,
+                    node,
+                    is_cut,
+                });
             });
         }
     }
@@ -366,6 +409,8 @@ impl Scenario<'_> {
     }
 
     fn hangs(&self, node: usize, duration: Ms) {
-        self.stage.sim.with(|world| chaos::hang(world, node, duration, format!("node {node}")));
+        self.stage
+            .sim
+            .with(|world| chaos::hang(world, node, duration, format!("node {node}")));
     }
 }

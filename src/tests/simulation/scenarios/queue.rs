@@ -11,12 +11,24 @@ impl Scenario<'_> {
     pub(super) async fn looping(&mut self) {
         let most = self.rng.pick(&[4, 4, 12, 12, 12, 100]);
         let workers = self.rng.between(most * 2 / 3, most) as usize;
-        let limit = self.rng.pick(&[None, None, Some(1), Some(if workers < 8 { 1 } else { 3 })]);
-        let settings = Settings { room: self.rng.pick(&[2, 64]), ..self.stage.settings().clone() };
+        let limit = self
+            .rng
+            .pick(&[None, None, Some(1), Some(if workers < 8 { 1 } else { 3 })]);
+        let settings = Settings {
+            room: self.rng.pick(&[2, 64]),
+            ..self.stage.settings().clone()
+        };
         let processes =
             self.processes.len()..self.processes.len() + self.rng.between(1, 3) as usize;
-        self.processes.extend(processes.clone().map(|_| self.stage.enter(settings.clone(), None)));
-        let (turns, works) = (RefCell::new(Vec::new()), self.rng.millis(self.round_trips(3)));
+        self.processes.extend(
+            processes
+                .clone()
+                .map(|_| self.stage.enter(settings.clone(), None)),
+        );
+        let (turns, works) = (
+            RefCell::new(Vec::new()),
+            self.rng.millis(self.round_trips(3)),
+        );
         let (this, all) = (&*self, 4 * workers);
         let work = async |worker: usize| {
             while turns.borrow().len() < all {
@@ -52,7 +64,14 @@ impl Scenario<'_> {
         };
         let most =
             1 + Ms::from(matches!(limit, None | Some(1)) && turns.windows(2).any(has_swapped));
-        self.tell("equal turns", calls, 0, (turns.len() >= all).then_some(gap), most, &what);
+        self.tell(
+            "equal turns",
+            calls,
+            0,
+            (turns.len() >= all).then_some(gap),
+            most,
+            &what,
+        );
     }
 
     /// L3: a split vote resolves in a few round trips.
@@ -82,8 +101,10 @@ impl Scenario<'_> {
     pub(super) async fn split_beside_resets(&mut self) {
         let asking = self.rng.between(4, 8);
         let processes: Vec<usize> = (0..asking).map(|_| self.enter()).collect();
-        let mut waiting: Vec<_> =
-            processes.iter().map(|process| self.waits(*process, 4000)).collect();
+        let mut waiting: Vec<_> = processes
+            .iter()
+            .map(|process| self.waits(*process, 4000))
+            .collect();
         let nodes = self.stage.settings().nodes;
         for _ in 0..12 {
             let pause = self.rng.millis(self.round_trips(1));
@@ -118,7 +139,11 @@ impl Scenario<'_> {
     /// L3: a ticket comes back while a release is on its way, so that the nodes push their votes to
     /// different waiters.
     pub(super) async fn split_by_pushes(&mut self) {
-        let seldom = Settings { poll: 5000, ephemeral: 3000, ..self.patient(1) };
+        let seldom = Settings {
+            poll: 5000,
+            ephemeral: 3000,
+            ..self.patient(1)
+        };
         let Settings { nodes, quorum, .. } = seldom;
         let way = self.round_trips(1);
         let holder = self.enter_with(self.patient(way));
@@ -137,12 +162,21 @@ impl Scenario<'_> {
             sleep(Duration::from_millis(1)).await;
             self.note(What::Polled(call));
             let guard = timeout(NEVER, Cut::new(ticket.acquire(), u64::MAX, call)).await;
-            self.stage.sim.gives_up(call, guard.ok().flatten().and_then(Result::ok));
+            self.stage
+                .sim
+                .gives_up(call, guard.ok().flatten().and_then(Result::ok));
             self.now()
         };
         let ((), served) = join(self.releases(first, guard), comes_back).await;
         let bound = 10 + self.round_trips(8);
-        self.tell("L3", vec![call, second], start, Some(served), bound, "pushes split the vote");
+        self.tell(
+            "L3",
+            vec![call, second],
+            start,
+            Some(served),
+            bound,
+            "pushes split the vote",
+        );
     }
 
     /// L1: there is progress as soon as a quorum can be reached.
@@ -166,7 +200,14 @@ impl Scenario<'_> {
         let settings = self.stage.settings();
         // The client reconnects, and the previous lease expires or is released.
         let bound = 1000 + settings.slack() + settings.ephemeral + 1200;
-        self.tell("L1", vec![first, second], back, served, bound, "a quorum was back");
+        self.tell(
+            "L1",
+            vec![first, second],
+            back,
+            served,
+            bound,
+            "a quorum was back",
+        );
     }
 
     /// L1: a waiter that reaches only a minority of the nodes has some of the votes. The others are
@@ -179,8 +220,14 @@ impl Scenario<'_> {
         sleep(Duration::from_millis(100 + self.round_trips(4))).await;
         let reached = self.cut_off(process);
         let what = format!("a waiter in front reached {reached} nodes");
-        self.next_is_served(process, (call, ticket), (first, guard), (second, waits), (0, &what))
-            .await;
+        self.next_is_served(
+            process,
+            (call, ticket),
+            (first, guard),
+            (second, waits),
+            (0, &what),
+        )
+        .await;
     }
 
     /// L1: a waiter's round trip has grown beyond its `node_timeout`, so it never learns of its
@@ -189,23 +236,38 @@ impl Scenario<'_> {
         let (holder, next) = (self.enter(), self.enter());
         let timeout = self.rng.between(50, 250);
         let way = timeout / 2 + self.rng.between(1, 40);
-        let settings =
-            Settings { delay: way, node_timeout: timeout, ..self.stage.settings().clone() };
+        let settings = Settings {
+            delay: way,
+            node_timeout: timeout,
+            ..self.stage.settings().clone()
+        };
         let process = self.enter_with(settings);
         let (first, guard) = self.lock(holder, 4000).await;
         let (call, ticket) = self.ticket(process, 4000).await;
         let (second, waits) = self.waits(next, 4000);
         sleep(Duration::from_millis(100 + self.round_trips(4))).await;
         self.slow(process, |_| (way, way));
-        let what =
-            format!("a waiter in front gave answers {timeout} ms, and they took {}", 2 * way);
-        self.next_is_served(process, (call, ticket), (first, guard), (second, waits), (way, &what))
-            .await;
+        let what = format!(
+            "a waiter in front gave answers {timeout} ms, and they took {}",
+            2 * way
+        );
+        self.next_is_served(
+            process,
+            (call, ticket),
+            (first, guard),
+            (second, waits),
+            (way, &what),
+        )
+        .await;
     }
 
     /// L1: a client that reaches only a minority keeps requesting a free lock. Others still get it.
     pub(super) async fn asks_a_minority(&mut self) {
-        let settings = Settings { attempts: 100, retry: 200, ..self.stage.settings().clone() };
+        let settings = Settings {
+            attempts: 100,
+            retry: 200,
+            ..self.stage.settings().clone()
+        };
         let (process, next) = (self.enter_with(settings), self.enter());
         let reached = self.cut_off(process);
         sleep(Duration::from_millis(self.round_trips(4))).await;
@@ -236,7 +298,10 @@ impl Scenario<'_> {
         } else {
             ttl = self.rng.between(100, 5 * trip);
         }
-        let hasty = Settings { ephemeral, ..base.clone() };
+        let hasty = Settings {
+            ephemeral,
+            ..base.clone()
+        };
         let holder = self.enter();
         let (front, behind) = (self.enter_with(hasty), self.enter_with(base));
         for process in [front, behind] {
@@ -281,20 +346,32 @@ impl Scenario<'_> {
         // A client that resumes right at the deadline cannot detect its pause.
         let lasts = self.rng.between(limit + 5, limit + 500);
         let on = format!("client {process}, after it has asked");
-        self.stage.sim.with(|world| chaos::pause(world, process, lasts, on));
+        self.stage
+            .sim
+            .with(|world| chaos::pause(world, process, lasts, on));
         sleep(Duration::from_millis(lasts)).await;
         let start = self.now();
         let served = self.served(waits).await;
         let bound = self.round_trips(4) + 20;
-        self.tell("verdicts", vec![call], start, served, bound, "its client stood still");
+        self.tell(
+            "verdicts",
+            vec![call],
+            start,
+            served,
+            bound,
+            "its client stood still",
+        );
     }
 
     /// Verdicts: an attempt ends, however long the round trip is relative to its ttl.
     pub(super) async fn hasty_attempt(&mut self) {
         // A reply comes within a third of the ttl, but not within a third of the validity.
         let delay = self.rng.between(17, 40);
-        let hasty =
-            Settings { drift: 500, retry: self.rng.pick(&[0, 0, 50]), ..self.patient(delay) };
+        let hasty = Settings {
+            drift: 500,
+            retry: self.rng.pick(&[0, 0, 50]),
+            ..self.patient(delay)
+        };
         let trip = 2 * delay;
         let process = self.enter_with(hasty);
         // The nodes beyond the quorum are further away, so that the requests to the nodes fall out
@@ -302,7 +379,11 @@ impl Scenario<'_> {
         let quorum = self.stage.settings().quorum;
         let further = self.rng.between(1, delay);
         self.slow(process, |node| {
-            let delay = if node < quorum { delay } else { delay + further };
+            let delay = if node < quorum {
+                delay
+            } else {
+                delay + further
+            };
             (delay, delay)
         });
         let start = self.now();
@@ -391,7 +472,10 @@ impl Scenario<'_> {
         let mut bound = period + self.poll() + self.round_trips(10) + 10 * way;
         // A waiter whose commands arrive, but whose replies come too late, prolongs its vote until
         // it stands aside (F3).
-        let own = self.stage.sim.with(|world| world.history.own[process].clone());
+        let own = self
+            .stage
+            .sim
+            .with(|world| world.history.own[process].clone());
         if own.node_timeout < 2 * way {
             bound += own.waiter_ttl(4000);
         }
@@ -403,11 +487,17 @@ impl Scenario<'_> {
     /// node is in its grace and sends no list.
     pub(super) async fn scan_beside_a_grace(&mut self) {
         let far = self.rng.between(20, 100);
-        let process = self.enter_with(Settings { poll: 10, ..self.patient(far) });
+        let process = self.enter_with(Settings {
+            poll: 10,
+            ..self.patient(far)
+        });
         self.restarts(0);
         sleep(Duration::from_millis(400)).await;
         let quorum = self.stage.settings().quorum;
-        self.slow(process, |node| if node < quorum { (1, 1) } else { (far, far) });
+        self.slow(
+            process,
+            |node| if node < quorum { (1, 1) } else { (far, far) },
+        );
         let (start, (call, waits)) = (self.now(), self.waits_for_permits(process, 1, 2));
         let served = self.served(waits).await;
         self.tell(

@@ -24,7 +24,10 @@ impl Scenario<'_> {
         }
         let process = self.enter();
         // `others` lie between the slowest clock and those that are ahead.
-        let (behind, others) = (nodes[0], nodes[1..=settings.nodes - settings.quorum].to_vec());
+        let (behind, others) = (
+            nodes[0],
+            nodes[1..=settings.nodes - settings.quorum].to_vec(),
+        );
         let ahead = nodes[1 + others.len()..].to_vec();
         let pauses = [self.rng.below(600), self.rng.below(200)];
         // Wait, so that this restart does not look simultaneous with earlier ones.
@@ -64,7 +67,11 @@ impl Scenario<'_> {
     pub(super) async fn old_snapshot(&mut self) {
         // A clock that was far ahead leaves counters ahead, and losing data may then repeat them.
         let moved = |note: &Note| matches!(note.what, What::ClockMoved(_));
-        if self.stage.sim.with(|world| world.history.notes.iter().any(moved)) {
+        if self
+            .stage
+            .sim
+            .with(|world| world.history.notes.iter().any(moved))
+        {
             return;
         }
         let process = self.enter();
@@ -74,13 +81,17 @@ impl Scenario<'_> {
         let mut saved = None;
         for step in 0..steps {
             if step == saved_at {
-                let store =
-                    self.stage.sim.with(|world| world.servers[forgets].read(|it| it.store.clone()));
+                let store = self
+                    .stage
+                    .sim
+                    .with(|world| world.servers[forgets].read(|it| it.store.clone()));
                 saved = Some(store);
             }
             if let Some(store) = saved.take_if(|_| step == back_at) {
                 let on = format!("node {forgets}, as it was {} steps ago", step - saved_at);
-                self.stage.sim.with(|world| chaos::restart_with(world, forgets, store, on));
+                self.stage
+                    .sim
+                    .with(|world| chaos::restart_with(world, forgets, store, on));
                 sleep(self.stage.past_grace()).await;
             }
             // A different minority is away in each step.
@@ -89,13 +100,17 @@ impl Scenario<'_> {
             let away = (first..first + minority).map(|node| (node % nodes) as usize);
             for node in away.clone().filter(|_| self.rng.is(90)) {
                 let on = format!("node {node}, for a step");
-                self.stage.sim.with(|world| chaos::hang(world, node, 60_000, on));
+                self.stage
+                    .sim
+                    .with(|world| chaos::hang(world, node, 60_000, on));
             }
             for _ in 0..self.rng.between(1, 5) {
                 let (call, guard) = self.lock(process, 500).await;
                 self.releases(call, guard).await;
             }
-            self.stage.sim.with(|world| away.for_each(|node| chaos::wake(world, node)));
+            self.stage
+                .sim
+                .with(|world| away.for_each(|node| chaos::wake(world, node)));
             // Wait for the client to reconnect.
             let pause = 600 + self.rng.below(300);
             sleep(Duration::from_millis(pause)).await;
@@ -118,8 +133,9 @@ impl Scenario<'_> {
             let alone = self.rng.is(30);
             let away = if alone { others.len() } else { minority };
             let first = self.rng.below(others.len() as u64) as usize;
-            let away: Vec<usize> =
-                (first..first + away).map(|place| others[place % others.len()]).collect();
+            let away: Vec<usize> = (first..first + away)
+                .map(|place| others[place % others.len()])
+                .collect();
             self.stage.sim.with(|world| {
                 for node in away {
                     if alone {
@@ -141,13 +157,18 @@ impl Scenario<'_> {
     /// S2: a client stalls for minutes between reading its clock and writing a command. The replies
     /// then say little about the clocks of the nodes.
     pub(super) async fn stalls_before_writing(&mut self) {
-        let (process, next, nodes) =
-            (self.enter_patiently(), self.enter(), self.stage.settings().nodes);
+        let (process, next, nodes) = (
+            self.enter_patiently(),
+            self.enter(),
+            self.stage.settings().nodes,
+        );
         self.change_links(process, |link, _| link.blocks_commands = true);
         let (call, waits) = self.waits(process, TTL);
         sleep(Duration::from_millis(1)).await;
         self.stalls(process, 400_000).await;
-        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(process, node)));
+        self.stage
+            .sim
+            .with(|world| (0..nodes).for_each(|node| world.deliver(process, node)));
         if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
             self.releases(call, guard).await;
         }
@@ -157,13 +178,19 @@ impl Scenario<'_> {
 
     /// S4: the clocks drift apart during a long pause. The first command after it arrives too late.
     pub(super) async fn asks_after_a_long_pause(&mut self) {
-        let Settings { nodes, node_timeout, .. } = *self.stage.settings();
+        let Settings {
+            nodes,
+            node_timeout,
+            ..
+        } = *self.stage.settings();
         let process = self.enter();
         self.stalls(process, 200_100).await;
         self.change_links(process, |link, _| link.blocks_commands = true);
         self.tries(process).await;
         sleep(Duration::from_millis(node_timeout + 20)).await;
-        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(process, node)));
+        self.stage
+            .sim
+            .with(|world| (0..nodes).for_each(|node| world.deliver(process, node)));
     }
 
     /// S2, R9: one counter of a quorum is ahead, and its token never reaches the one node that the
@@ -172,7 +199,11 @@ impl Scenario<'_> {
         let [late, other] = self.enter_on_two_quorums();
         self.counters_run_ahead(1..2);
         self.slow(late, |_| (5, 5));
-        self.cut(late, self.stage.settings().quorum..self.stage.settings().nodes, true);
+        self.cut(
+            late,
+            self.stage.settings().quorum..self.stage.settings().nodes,
+            true,
+        );
         let _waits = self.waits(late, 500);
         sleep(Duration::from_millis(7)).await;
         self.stage
@@ -194,20 +225,30 @@ impl Scenario<'_> {
         self.resource = resources[1 - ahead];
         let sim = &self.stage.sim;
         let calls = resources.map(|resource| {
-            let call = Call { several: true, ..Call::new(both, resource, Kind::Lock, 1000) };
+            let call = Call {
+                several: true,
+                ..Call::new(both, resource, Kind::Lock, 1000)
+            };
             sim.with(|world| world.call(call))
         });
         let Process { redlock, life } = &self.processes[both];
         let lock = redlock.lock_all(resources.map(|it| format!("r{it}")), Duration::from_secs(1));
         calls.iter().for_each(|call| sim.note(What::Asks(*call)));
         let lock = within_life(life, Cut::new(lock, u64::MAX, calls[0]));
-        let guard = timeout(NEVER, lock).await.expect("in time").unwrap().unwrap();
+        let guard = timeout(NEVER, lock)
+            .await
+            .expect("in time")
+            .unwrap()
+            .unwrap();
         let guards = sim.follow_all(&calls, guard);
         // A release would carry the token, too.
         if self.rng.is(50) {
             self.dies(both);
         }
-        calls.into_iter().zip(guards).for_each(|(call, guard)| self.let_go(call, guard));
+        calls
+            .into_iter()
+            .zip(guards)
+            .for_each(|(call, guard)| self.let_go(call, guard));
         let (call, guard) = self.lock(next, TTL).await;
         self.releases(call, guard).await;
     }
@@ -258,7 +299,9 @@ impl Scenario<'_> {
         self.note(What::Polled(call));
         let takes = async {
             let guard = timeout(NEVER, Cut::new(ticket.acquire(), u64::MAX, call)).await;
-            self.stage.sim.gives_up(call, guard.ok().flatten().and_then(Result::ok));
+            self.stage
+                .sim
+                .gives_up(call, guard.ok().flatten().and_then(Result::ok));
         };
         let meanwhile = async {
             self.detain(late, true).await;
@@ -290,7 +333,11 @@ impl Scenario<'_> {
     /// A client whose commands may still run a second after they were sent.
     fn enter_patiently(&mut self) -> usize {
         let settings = self.stage.settings().clone();
-        self.enter_with(Settings { node_timeout: 1000, ephemeral: WAITER_TTL, ..settings })
+        self.enter_with(Settings {
+            node_timeout: 1000,
+            ephemeral: WAITER_TTL,
+            ..settings
+        })
     }
 
     /// Two clients that each reach a quorum, with only [`SHARED`] in common.
