@@ -84,6 +84,8 @@ struct View {
     voter: String,
     /// How many voters exist, as far as this one knows.
     voters: usize,
+    /// The ids of the cluster's primaries; `None` for a sentinel, or a member that has no id.
+    shard_ids: Option<Vec<String>>,
     /// For how long a sentinel lets the primary be silent.
     #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     down_after: Option<u64>,
@@ -130,6 +132,15 @@ impl View {
         let (own, its) = (&self.known_as, &other.known_as);
         (self.primary.server(), own.epoch) == (other.primary.server(), its.epoch)
             && (own.process.is_none() || own.process == its.process)
+            && self.accepts_voter(other)
+            && other.accepts_voter(self)
+    }
+
+    /// Whether this voter takes `other` for a voter, too. A shard's address may have passed to a
+    /// replica, or lead to a primary that has been replaced. Neither speaks for the shard.
+    fn accepts_voter(&self, other: &Self) -> bool {
+        let shard_ids = self.shard_ids.as_ref();
+        shard_ids.is_none_or(|ids| other.shard_ids.is_none() || ids.contains(&other.voter))
     }
 }
 
@@ -447,6 +458,7 @@ impl Discovery {
                 process,
             },
             voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
+            shard_ids: None,
             down_after: number("down-after-milliseconds").ok(),
             voter: codec::text(&id?).ok_or(Cause::Garbled)?.to_owned(),
             line,
@@ -532,8 +544,14 @@ impl Discovery {
         ];
         let [reply, own_id] = self.query(member, &line, commands).await?;
         let reply = reply?;
-        // Some services lack this command.
-        let own_id = own_id.as_ref().ok().and_then(codec::text);
+        let own_id = match &own_id {
+            Ok(id) => codec::text(id),
+            Err(cause @ Cause::WrongServer(WrongServer::MissingRights(_))) => {
+                return Err(cause.clone());
+            }
+            // Some services lack this command.
+            Err(_) => None,
+        };
         let Shards {
             primaries,
             replicas,
@@ -560,6 +578,8 @@ impl Discovery {
             }
             Some(member.at(host, port)?.certified_as(name.or(own_name)))
         };
+        let shard_ids = primaries.iter().map(|shard| shard.id.map(str::to_owned));
+        let shard_ids: Option<Vec<_>> = shard_ids.collect();
         *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
         *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
         let primary = address(owner).ok_or(Cause::Garbled)?;
@@ -573,6 +593,7 @@ impl Discovery {
             // Two addresses may lead to one member, which must count once.
             voter: own_id.unwrap_or(member.server()).to_owned(),
             voters: 0,
+            shard_ids: own_id.and(shard_ids),
             down_after: None,
             line,
         })

@@ -297,3 +297,17 @@ async fn s9_a_member_of_a_cluster_counts_once_under_two_addresses() {
     let error = outcome.unwrap_err().to_string();
     assert!(error.contains("no majority of the shards"), "{error}");
 }
+
+/// As when a primary's IP address has passed to a replica of another shard.
+#[tokio::test(start_paused = true)]
+async fn s9_a_replica_at_the_address_of_a_shard_does_not_vote_for_it() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    let replica_of_first_shard = 3;
+    point(&cluster, "memory-1", replica_of_first_shard);
+    cluster.server(2).stop();
+
+    let client = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}");
+    let error = client.connect().await.unwrap_err().to_string();
+
+    assert!(error.contains("no majority of the shards"), "{error}");
+}
