@@ -302,6 +302,11 @@ impl Address {
         if url.host_str().is_some_and(|host| host.contains(',')) {
             return Err("several hosts need redis+sentinel://, redis+cluster://, or a URL each");
         }
+        // The host and a socket's path appear in the node's name, so a misplaced password must not
+        // pass.
+        if url.host_str().is_some_and(|host| host.contains('=')) || url.path().contains('=') {
+            return Err("its parameters must follow a `?`");
+        }
         if url.fragment().is_some() {
             return Err("it has a fragment");
         }
@@ -656,6 +661,10 @@ mod tests {
             ("redis://a?sentinel_password=hunter2", "unknown parameter"),
             ("redis://a?protocol=2&protocol=3", "twice"),
             ("redis://a#hunter2", "fragment"),
+            ("redis://a&password=hunter2", "must follow a `?`"),
+            ("redis+unix:///a.sock&pass=hunter2", "must follow a `?`"),
+            ("redis+cluster://a,password=hunter2", "must follow a `?`"),
+            ("redis+sentinel://a,password=hunter2/b", "must follow a `?`"),
             ("redis+unix:///a.sock?password=hunter2", "unknown parameter"),
             ("redis+unix://:hunter2@localhost/a.sock", "`pass`"),
             ("redis+cluster://:hunter2@a,b?tls=true", "rediss"),
