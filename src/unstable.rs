@@ -4,16 +4,11 @@
 
 use futures::future::join_all;
 
-use crate::{BuildError, Builder, FifoRedlock, NodeError, admin::Admin, node::probe};
+use crate::{BuildError, Builder, FifoRedlock, admin::Admin, node::probe};
 pub use crate::{
     error::{Cause, Down, Role, WrongServer},
     node::probe::{ClientList, Probe, ProbedReplica, ProbedServer, Sentinels, keys},
 };
-
-/// The typed cause behind a node's error.
-pub fn cause(error: &NodeError) -> &Cause {
-    &error.cause
-}
 
 /// The name that the client of `builder` would give its connections.
 pub fn connection_name(builder: &Builder) -> String {

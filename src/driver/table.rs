@@ -243,6 +243,26 @@ impl Table {
         }
     }
 
+    /// Whether any node cannot grant locks now.
+    pub(crate) fn has_problem(&self) -> bool {
+        self.health().iter().any(|node| node.problem.is_some())
+    }
+
+    /// The error for an operation that no node has completed. It names each node's own problem, or
+    /// else `cause`.
+    pub(crate) fn no_quorum_for(&self, cause: &Cause) -> ErrorKind {
+        let mut tally = Tally::default();
+        self.with_state(|state| {
+            for (index, node) in self.nodes.iter().enumerate() {
+                let problem = state.problem(index, node);
+                tally
+                    .failures
+                    .push((index, problem.unwrap_or_else(|| cause.clone())));
+            }
+        });
+        self.no_quorum(tally)
+    }
+
     /// Whether the driver has stopped.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.get().is_some()
@@ -533,15 +553,7 @@ impl Table {
             state.apply_reports(self);
             let node = |(index, node): (NodeIndex, &Node)| NodeHealth {
                 name: node.name().to_owned(),
-                problem: (state
-                    .known
-                    .session(index)
-                    .err()
-                    .or(state.known.clock_error(index))
-                    .cloned())
-                .or_else(|| state.known.grace(index, state.now))
-                .or_else(|| node.refusal())
-                .map(|cause| node.error(cause)),
+                problem: state.problem(index, node).map(|cause| node.error(cause)),
                 is_polled: state
                     .known
                     .session(index)
@@ -766,6 +778,17 @@ impl State {
             timing: &self.settings.timing,
             driver_ran: self.driver_ran,
         }
+    }
+
+    /// Why a node cannot grant locks now.
+    fn problem(&self, index: NodeIndex, node: &Node) -> Option<Cause> {
+        if let Err(cause) = self.known.session(index) {
+            return Some(cause.clone());
+        }
+        if let Some(cause) = self.known.clock_error(index) {
+            return Some(cause.clone());
+        }
+        self.known.grace(index, self.now).or_else(|| node.refusal())
     }
 
     /// Adds a row for a request, and schedules its first commands.

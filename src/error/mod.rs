@@ -6,7 +6,7 @@
 mod cause;
 mod node;
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 pub(crate) use self::cause::SessionEnd;
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
@@ -226,9 +226,24 @@ pub enum LeaseLost {
 /// [`shutdown`](crate::FifoRedlock::shutdown) reached its limit with locks still held, or their
 /// release unconfirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the shutdown ended before these locks were released; they will expire: {names:?}")]
 pub struct StillHeld {
     pub(crate) names: Vec<String>,
+}
+
+impl fmt::Display for StillHeld {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const SHOWN: usize = 5;
+
+        let (shown, others) = self.names.split_at(self.names.len().min(SHOWN));
+        write!(
+            f,
+            "the shutdown ended before these locks were released; they will expire: {shown:?}"
+        )?;
+        if !others.is_empty() {
+            write!(f, " and {} more", others.len())?;
+        }
+        Ok(())
+    }
 }
 
 impl StillHeld {

@@ -81,7 +81,7 @@ impl NodeError {
 
     /// If the node is [paused](NodeErrorKind::Paused), the longest time until it grants locks again.
     pub fn resumes_in(&self) -> Option<Duration> {
-        match self.cause {
+        match *self.cause.root() {
             Cause::RestartGrace { left } | Cause::Failover { left } => Some(left),
             _ => None,
         }

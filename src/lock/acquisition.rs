@@ -30,7 +30,7 @@ use crate::{
     error::{Cause, Error, ErrorKind},
     proto::{
         id::Kind,
-        request::{Hold, Limit, Request, Tally, Wait},
+        request::{Hold, Limit, Request, Wait},
         resource::Resource,
         time::Time,
     },
@@ -189,7 +189,7 @@ impl Acquisition {
             // An attempt that starts again much later could outlast another client's `min_hold`.
             let is_late = self.limit.is_attempt && !self.options.hold.min_hold.is_zero();
             if is_late || self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
-                return Err(self.out_of_time(Cause::NoLease));
+                return Err(self.out_of_time(&Cause::NoLease));
             }
         }
     }
@@ -357,7 +357,7 @@ impl Acquisition {
         let outcome = tokio::select! {
             biased;
             outcome = work => outcome,
-            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time(if_late)),
+            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time(&if_late)),
         };
         match outcome.as_ref().map_err(Error::kind) {
             Err(ErrorKind::Lost(_)) => Ok(false),
@@ -365,20 +365,19 @@ impl Acquisition {
         }
     }
 
-    /// The error of a call that ran out of time although no other request blocked it.
-    fn out_of_time(&self, cause: Cause) -> Error {
-        let table = &self
-            .options
-            .client
-            .partition_of(self.resources[0].name())
-            .table;
-        let failures = (0..table.nodes.len())
-            .map(|node| (node, cause.clone()))
-            .collect();
-        self.options.error(table.no_quorum(Tally {
-            failures,
-            ..Tally::default()
-        }))
+    /// The error of a call that ran out of time although no other request blocked it. `cause` is
+    /// for the nodes that have no problem of their own.
+    fn out_of_time(&self, cause: &Cause) -> Error {
+        let client = &self.options.client;
+        if client.table.refuses(self.options.is_nested) {
+            return self.options.error(ErrorKind::ShutDown);
+        }
+
+        let names = self.options.names.iter();
+        let mut tables = names.map(|name| &client.partition_of(name).table);
+        let table = tables.find(|table| table.has_problem());
+        let kind = table.unwrap_or(&client.table).no_quorum_for(cause);
+        self.options.error(kind)
     }
 
     fn clock(&self) -> Clock {

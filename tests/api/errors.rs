@@ -195,3 +195,36 @@ async fn the_second_caller_learns_how_many_are_ahead() {
         "{third:?}"
     );
 }
+
+/// The servers stop after the grant, while the request stores its `min_hold`.
+#[tokio::test(start_paused = true)]
+async fn a_min_hold_that_cannot_be_stored_names_the_outage() {
+    let cluster = MemoryDeployment::new(1);
+    let client = with_defaults(&cluster).await;
+    cluster.server(0).set_latency(millis(10));
+    let outage = async {
+        tokio::time::sleep(millis(13)).await;
+        cluster.server(0).stop();
+    };
+
+    let request = client.lock("tick", TTL).min_hold(secs(60));
+    let (outcome, ()) = tokio::join!(request.wait_timeout(secs(2)), outage);
+
+    let error = outcome.unwrap_err().to_string();
+    assert!(error.contains("connection refused"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_that_leaves_many_locks_names_only_a_few() {
+    let client = FifoRedlock::in_memory(1);
+    let names = (0..8).map(|number| format!("job:{number}"));
+    let _guard = client.lock_all(names, TTL).await.unwrap();
+
+    let error = client.shutdown(secs(1)).await.unwrap_err();
+
+    assert_eq!(error.names().len(), 8);
+    assert!(
+        error.to_string().ends_with(r#""job:4"] and 3 more"#),
+        "{error}"
+    );
+}
