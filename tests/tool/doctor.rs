@@ -116,7 +116,7 @@ async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
     assert_eq!(report["servers"].as_array().map(Vec::len), Some(3));
     let (told, code) = doctor(&nodes, "");
     assert!(
-        told.ends_with("\nno problems found\n") && code == Some(0),
+        told.ends_with("\nno problems found in what was checked\n") && code == Some(0),
         "{told}"
     );
 }
@@ -435,7 +435,9 @@ async fn clients_that_disagree_are_found() {
         "warning clients: another database is used",
     ];
     finds(&nodes, "--restart-grace 8", &expected);
-    elsewhere.shutdown(TTL).await.expect("it holds nothing");
+    drop(elsewhere);
+    let has_left = || !servers[0].text(&["CLIENT", "LIST"]).contains(" db=1 ");
+    until("the other database is unused", has_left).await;
 
     let _lone = connect(builder(&servers[..1])).await;
     let list = "warning clients: list of nodes is different";

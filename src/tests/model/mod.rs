@@ -56,7 +56,7 @@ fn every_promise_holds_in_any_order_of_messages() {
 
 #[test]
 fn every_promise_holds_in_any_order_of_outages() {
-    holds(outages(), 10_000, explore);
+    holds(outages(), 15_000, explore);
 }
 
 #[test]
