@@ -587,7 +587,7 @@ fn tally<T>(answers: &[Result<T, Cause>]) -> Tally {
     Tally {
         agreed: answers.len() - failures.len(),
         failures,
-        open: Vec::new(),
+        ..Tally::default()
     }
 }
 

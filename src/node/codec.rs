@@ -14,8 +14,9 @@ use crate::{
     error::Cause,
     proto::{
         id::{Kind, digest, uuid_of},
-        message::{Command, List, Listed, Op, Push, Reply},
+        message::{Command, InFront, List, Listed, Op, Push, Reply},
         resource::{Resource, shared_counter, term_keys},
+        time::ServerTime,
         timing::as_millis,
     },
 };
@@ -359,10 +360,10 @@ fn write_numbers(command: &Command, text: &mut String) {
         _ => [
             Some(as_millis(ttl)),
             Some(hint),
-            Some(expiry),
+            Some(expiry.as_millis()),
             Some(floor).filter(|it| *it > 0),
             ticket,
-            since,
+            since.map(ServerTime::as_millis),
         ],
     };
     let count = numbers
@@ -448,7 +449,7 @@ fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, Cause>]) ->
                 ..
             })
             | Ok(Reply::Waiting {
-                in_front: Some([owners, _]),
+                in_front: Some(InFront { owners, .. }),
                 ..
             }) => Some(Some(owners.clone())),
             _ => None,
@@ -457,7 +458,10 @@ fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, Cause>]) ->
     };
     let waiting = |ticket, ahead, blocked_for, votes, waiters: Option<&Value>| {
         let in_front = match owners(votes)? {
-            Some(owners) => Some([owners, waiters.map_or(Some(List::default()), list)?]),
+            Some(owners) => Some(InFront {
+                owners,
+                waiters: waiters.map_or(Some(List::default()), list)?,
+            }),
             None => None,
         };
         Some(Reply::Waiting {
@@ -650,7 +654,7 @@ pub(crate) fn push(payload: &str) -> Option<Push> {
     let (expiry, counter) = (digits(parts.next()?)?, digits(parts.next()?)?);
     Some(Push {
         request: uuid_of(parts.next()?)?,
-        expiry,
+        expiry: (expiry > 0).then(|| ServerTime::from_millis(expiry)),
         counter,
     })
 }
@@ -797,9 +801,24 @@ mod tests {
             // The votes are those that the second reply lists.
             (
                 "waiting 5 1 70 2 [id]",
-                waiting(Some(1), Some([one.clone(), one.clone()])),
+                waiting(
+                    Some(1),
+                    Some(InFront {
+                        owners: one.clone(),
+                        waiters: one.clone(),
+                    }),
+                ),
             ),
-            ("refused 5 70 [id]", waiting(None, Some([one, none]))),
+            (
+                "refused 5 70 [id]",
+                waiting(
+                    None,
+                    Some(InFront {
+                        owners: one,
+                        waiters: none,
+                    }),
+                ),
+            ),
             ("gone", Reply::Gone),
             ("revoked", Reply::Revoked),
         ]
@@ -1027,7 +1046,7 @@ mod tests {
             push(&format!("5 9 {ID}")),
             Some(Push {
                 request,
-                expiry: 5,
+                expiry: Some(ServerTime::from_millis(5)),
                 counter: 9
             })
         );

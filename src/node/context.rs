@@ -62,7 +62,12 @@ pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
 }
 
 /// A push, with the node and the id of the session that it came from.
-pub(crate) type Pushed = (NodeIndex, u64, Push);
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pushed {
+    pub(crate) node: NodeIndex,
+    pub(crate) session_id: u64,
+    pub(crate) push: Push,
+}
 
 /// How the nodes reach the client's driver.
 #[derive(Clone, Debug)]

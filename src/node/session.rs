@@ -278,7 +278,11 @@ fn on_push(
             PushKind::Disconnection => liveness.lose(SessionEnd::Broken),
             PushKind::Message if counts() => {
                 if let Some(push) = message(&context.channel, &push).and_then(codec::push) {
-                    context.inbox.push((context.index, id, push));
+                    context.inbox.push(super::Pushed {
+                        node: context.index,
+                        session_id: id,
+                        push,
+                    });
                 }
             }
             _ => {}

@@ -20,6 +20,9 @@ const CHANNEL_PREFIX: &str = "redlock-fifo:";
 /// followed by `:<id>`.
 pub(crate) const TAKEN_AWAY: &str = "taken away";
 
+/// Enough bytes for an id without a label.
+const USUAL_LENGTH: usize = 128;
+
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
@@ -38,14 +41,24 @@ impl Kind {
         let Some((rest, last)) = id.rsplit_once(':') else {
             return (Self::Exclusive, id);
         };
-        let share = last
-            .split_once('/')
-            .and_then(|(w, l)| w.parse().ok().zip(l.parse().ok()));
-        match share {
-            Some((weight, limit)) => (Self::Permit { weight, limit }, rest),
-            None if last == "shared" => (Self::Shared, rest),
+        if last == "shared" {
+            return (Self::Shared, rest);
+        }
+
+        // The last part of a writer's id is its time, which belongs to the rest.
+        match Self::parse_permit(last) {
+            Some(permit) => (permit, rest),
             None => (Self::Exclusive, id),
         }
+    }
+
+    /// Parses `<weight>/<limit>`.
+    fn parse_permit(text: &str) -> Option<Self> {
+        let (weight, limit) = text.split_once('/')?;
+        Some(Self::Permit {
+            weight: weight.parse().ok()?,
+            limit: limit.parse().ok()?,
+        })
     }
 }
 
@@ -96,47 +109,38 @@ impl HolderId {
         label: Option<&str>,
         kind: Kind,
         period: Duration,
-        Made {
-            unix_millis,
-            min_hold,
-        }: Made,
+        made: Made,
     ) -> Self {
-        let ClientId { name, digits } = client;
-        let suffix = match kind {
-            Kind::Exclusive => String::new(),
-            Kind::Shared => ":shared".to_owned(),
-            Kind::Permit { weight, limit } => format!(":{weight}/{limit}"),
-        };
-        let hold = if min_hold.is_zero() {
-            String::new()
-        } else {
-            format!("+{}", as_millis(min_hold))
-        };
-        let (tab, label) = label.map_or(("", ""), |label| ("\t", label));
-        // `format!` would take three times as long.
-        let (mut uuid_text, mut numbers) = (Uuid::encode_buffer(), [itoa::Buffer::new(); 2]);
-        let [period_text, time_text] = &mut numbers;
-        let (period_text, time_text) = (
-            period_text.format(as_millis(period)),
-            time_text.format(unix_millis),
-        );
-        let uuid_text: &str = uuid.hyphenated().encode_lower(&mut uuid_text);
-        let text = [
-            uuid_text,
-            ":",
-            digits,
-            ":",
-            period_text,
-            ":",
-            name,
-            tab,
-            label,
-            ":",
-            time_text,
-            &hold,
-            &suffix,
-        ]
-        .concat();
+        // Every request builds an id, and `format!` would take three times as long.
+        let mut text = String::with_capacity(USUAL_LENGTH);
+        let mut number = itoa::Buffer::new();
+
+        text.push_str(uuid.hyphenated().encode_lower(&mut Uuid::encode_buffer()));
+        text.push(':');
+        text.push_str(&client.digits);
+        text.push(':');
+        text.push_str(number.format(as_millis(period)));
+
+        text.push(':');
+        text.push_str(&client.name);
+        if let Some(label) = label {
+            text.push('\t');
+            text.push_str(label);
+        }
+
+        text.push(':');
+        text.push_str(number.format(made.unix_millis));
+        if !made.min_hold.is_zero() {
+            text.push('+');
+            text.push_str(number.format(as_millis(made.min_hold)));
+        }
+
+        match kind {
+            Kind::Exclusive => {}
+            Kind::Shared => text.push_str(":shared"),
+            Kind::Permit { weight, limit } => text.push_str(&format!(":{weight}/{limit}")),
+        }
+
         Self {
             uuid,
             kind,
@@ -173,13 +177,11 @@ impl fmt::Debug for HolderId {
 /// The uuid of a stored id. The placeholder of a shared vote has the uuid of the request that it
 /// stands in for.
 pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
-    id.strip_prefix(TAKEN_AWAY)
-        .and_then(|id| id.strip_prefix(':'))
-        .unwrap_or(id)
-        .split_once(':')?
-        .0
-        .parse()
-        .ok()
+    let replaced_id = id
+        .strip_prefix(TAKEN_AWAY)
+        .and_then(|rest| rest.strip_prefix(':'));
+    let (uuid, _) = replaced_id.unwrap_or(id).split_once(':')?;
+    uuid.parse().ok()
 }
 
 /// The client that made a request, and the time of the request.
@@ -194,19 +196,30 @@ impl<'a> Origin<'a> {
     /// Parses a stored id. Returns `None` for the ids of other libraries, such as redlock-py or
     /// redsync.
     pub(crate) fn of(id: &'a str) -> Option<Self> {
+        // The name and the label may contain colons, so the other parts are cut off both ends.
         let (_, id) = Kind::split(id);
         let (id, time) = id.rsplit_once(':')?;
+        let (uuid, id) = id.split_once(':')?;
+        let (_client_digits, id) = id.split_once(':')?;
+        let (_period, name_and_label) = id.split_once(':')?;
+
+        // Only our own ids begin with a uuid.
+        uuid.parse::<Uuid>().ok()?;
+
+        let (client_name, label) = match name_and_label.split_once('\t') {
+            Some((name, label)) => (name, Some(label)),
+            None => (name_and_label, None),
+        };
         let (unix_millis, min_hold) = time.split_once('+').unwrap_or((time, "0"));
-        let mut parts = id.splitn(4, ':');
-        parts.next()?.parse::<Uuid>().ok()?;
-        let mut text = parts.nth(2)?.splitn(2, '\t');
+        let made = Made {
+            unix_millis: unix_millis.parse().ok()?,
+            min_hold: Duration::from_millis(min_hold.parse().ok()?),
+        };
+
         Some(Self {
-            client_name: text.next()?,
-            label: text.next(),
-            made: Made {
-                unix_millis: unix_millis.parse().ok()?,
-                min_hold: Duration::from_millis(min_hold.parse().ok()?),
-            },
+            client_name,
+            label,
+            made,
         })
     }
 }
@@ -218,8 +231,14 @@ pub(crate) fn is_printable(text: &str, most: usize) -> bool {
 
 /// Hashes with FNV-1a, which gives the same result in every process and version.
 pub(crate) fn digest(text: &str) -> u64 {
-    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x100_0000_01b3;
+
+    let mut hash = OFFSET_BASIS;
+    for byte in text.bytes() {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(PRIME);
+    }
+    hash
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     id::{HolderId, Kind},
     resource::Resource,
+    time::ServerTime,
 };
 
 /// The operation that a command performs.
@@ -38,11 +39,10 @@ pub(crate) struct Command {
     pub(crate) hint: u64,
     /// The requested duration of the vote. For a release, how long the vote stays: usually zero.
     pub(crate) ttl: Duration,
-    /// The place's expiry, in milliseconds of the node's clock (R3).
-    pub(crate) expiry: u64,
-    /// For a permit's scan: a time on the node's clock, in milliseconds, at which the scan had not
-    /// yet begun.
-    pub(crate) since: Option<u64>,
+    /// The place's expiry (R3).
+    pub(crate) expiry: ServerTime,
+    /// For a permit's scan: a time at which the scan had not yet begun.
+    pub(crate) since: Option<ServerTime>,
     /// How long after it is sent the command may run (R1).
     pub(crate) timeout: Duration,
 }
@@ -65,8 +65,8 @@ pub(crate) enum Reply {
         ahead: Option<u64>,
         /// The time until whatever blocks the request expires, unless it is renewed.
         blocked_for: Duration,
-        /// For a try, the owners of the votes, and some of the earlier waiters.
-        in_front: Option<[List; 2]>,
+        /// For a try, the requests that block it.
+        in_front: Option<InFront>,
     },
     /// The node does not have the holder's vote.
     Gone,
@@ -77,6 +77,15 @@ pub(crate) enum Reply {
     /// The node keeps nothing for the request now. `found` says whether the request had a vote or a
     /// place.
     Released { found: bool },
+}
+
+/// The requests that block a try on one node (R11).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct InFront {
+    /// The requests that have votes.
+    pub(crate) owners: List,
+    /// Some of the earlier waiters.
+    pub(crate) waiters: List,
 }
 
 /// Requests that a node has listed, sorted. The replies of one call share a list.
@@ -108,7 +117,8 @@ impl Listed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Push {
     pub(crate) request: uuid::Uuid,
-    /// The expiry of the place that got the vote. A 0 only prompts the request to query the node.
-    pub(crate) expiry: u64,
+    /// The expiry of the place that got the vote. Without one, the push only prompts the request to
+    /// query the node.
+    pub(crate) expiry: Option<ServerTime>,
     pub(crate) counter: u64,
 }

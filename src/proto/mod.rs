@@ -1,4 +1,4 @@
-//! The protocol, without I/O. `src/docs/protocol.md` states its rules, R1 to R15, and where each
+//! The protocol, without I/O. `src/docs/protocol.md` states its rules, R1 to R16, and where each
 //! one is implemented. Most of R14 is in `node::failover`.
 //!
 //! A [`request::Request`] is a state machine. The driver passes in the time and the state of the

@@ -1,14 +1,14 @@
 //! What a client knows of its nodes: their connections, their clocks, and their graces (R5).
 //!
 //! A restarted server may have forgotten leases that are still valid, so its grace runs from the
-//! start of its process. Without `wait_after_cold_start`, servers that seem to be a new deployment are
-//! exempt.
+//! start of its process. Without `wait_after_cold_start`, servers that seem to be a new deployment
+//! are exempt.
 
 use std::time::Duration;
 
 use super::{
     quorum::{NodeIndex, PerNode, Quorum},
-    time::Time,
+    time::{ServerTime, Time},
     timing::{HINT_LEAD, TOGETHER, Timing, scaled},
 };
 use crate::error::Cause;
@@ -21,7 +21,8 @@ pub(crate) struct Incarnation {
     /// The server started between these two times.
     pub(crate) earliest_start: Time,
     pub(crate) latest_start: Time,
-    /// If not, the server counts as started when the client connected.
+    /// Whether the server reports its uptime. If not, it counts as started when the client
+    /// connected.
     pub(crate) has_uptime: bool,
 }
 
@@ -70,16 +71,32 @@ impl NodeClock {
     /// the factor `drift`.
     pub(crate) fn at(self, time: Time, drift: f64) -> u64 {
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        let later = micros(scaled(time.since(self.at), 1.0 - drift));
-        let earlier = micros(scaled(self.at.since(time), 1.0 + drift));
-        self.micros.saturating_add(later).saturating_sub(earlier)
+
+        // The bound assumes that the node's clock runs slow after the reading, and fast before it.
+        if time >= self.at {
+            let elapsed = scaled(time.since(self.at), 1.0 - drift);
+            self.micros.saturating_add(micros(elapsed))
+        } else {
+            let elapsed = scaled(self.at.since(time), 1.0 + drift);
+            self.micros.saturating_sub(micros(elapsed))
+        }
+    }
+
+    /// Like [`at`](Self::at), in the whole milliseconds that commands carry.
+    pub(crate) fn time_at(self, time: Time, drift: f64) -> ServerTime {
+        ServerTime::from_millis(self.at(time, drift) / 1000)
     }
 
     /// Takes the reading `millis` from a reply, if it gives a better bound or shows that the clock
     /// was set back.
     pub(crate) fn learn(&mut self, millis: u64, sent: Time, received: Time, drift: f64) {
         let micros = millis.saturating_mul(1000);
-        if self.at(received, drift) <= micros || self.at(sent, drift) > micros + 1000 {
+        let is_better = micros >= self.at(received, drift);
+
+        // The node read its clock after the command was sent, and rounded down by less than 1 ms.
+        let was_set_back = micros.saturating_add(1000) < self.at(sent, drift);
+
+        if is_better || was_set_back {
             *self = Self {
                 micros,
                 at: received,
@@ -102,9 +119,9 @@ pub(crate) struct SessionInfo {
 }
 
 impl SessionInfo {
-    /// A lower bound on the node's clock at `time`, in milliseconds.
-    pub(crate) fn millis_at(&self, time: Time, timing: &Timing) -> u64 {
-        self.clock.at(time, timing.clock_drift_factor) / 1000
+    /// A lower bound on the node's clock at `time`.
+    pub(crate) fn time_at(&self, time: Time, timing: &Timing) -> ServerTime {
+        self.clock.time_at(time, timing.clock_drift_factor)
     }
 }
 
@@ -120,15 +137,21 @@ pub(crate) struct Status {
     pub(crate) resumes: Option<Time>,
 }
 
+/// The first incarnation of a node that a client has seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct FirstContact {
+    incarnation: Incarnation,
+    /// The start of the connection attempt that reached it.
+    attempt: Time,
+}
+
 /// The nodes of one client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Nodes {
     status: Vec<Status>,
-    /// For each node, the first incarnation that this client saw, and the start of the attempt that
-    /// reached it.
-    first: Vec<Option<(Incarnation, Time)>>,
-    /// Once the client has seen a new deployment: the range of times in which its servers started.
-    deployed: Option<(Time, Time)>,
+    first_contacts: Vec<Option<FirstContact>>,
+    /// If the client has found a new deployment, the earliest start of its servers.
+    deployed_at: Option<Time>,
     /// When each connected node's grace ends.
     grace_ends: Vec<Time>,
     /// Until when a quorum was in its grace, before the connections last changed.
@@ -139,12 +162,11 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) fn new(status: Vec<Status>, timing: &Timing) -> Self {
-        let (first, grace_ends) = (vec![None; status.len()], vec![Time::ORIGIN; status.len()]);
         let mut nodes = Self {
             status: Vec::new(),
-            first,
-            deployed: None,
-            grace_ends,
+            first_contacts: vec![None; status.len()],
+            deployed_at: None,
+            grace_ends: vec![Time::ORIGIN; status.len()],
             was_paused_until: Time::ORIGIN,
             clocks_ahead: PerNode::new(),
         };
@@ -154,79 +176,26 @@ impl Nodes {
 
     /// Records the present state of all connections.
     pub(crate) fn update(&mut self, status: Vec<Status>, now: Time, timing: &Timing) {
+        debug_assert_eq!(
+            status.len(),
+            self.grace_ends.len(),
+            "the list of nodes is fixed"
+        );
+
         self.was_paused_until = self.paused_until().min(now);
         self.status = status;
         self.clocks_ahead = self.find_clocks_ahead(timing);
-        for (first, status) in self.first.iter_mut().zip(&self.status) {
-            *first = first.or(status
-                .session
-                .as_ref()
-                .ok()
-                .map(|session| session.incarnation)
-                .zip(status.attempt));
-        }
-        if self.deployed.is_none() && self.has_heard_all() {
-            self.deployed = self.common_start(timing);
-        }
-        // An older server may know of leases that the others have forgotten. A younger one makes
-        // later clients wait for the grace, and their votes would block this client until then.
-        self.deployed = self
-            .deployed
-            .filter(|_| self.common_start(timing).is_some());
+
+        self.note_first_contacts();
+        self.note_deployment(timing);
         for index in self.indices() {
-            let Ok(SessionInfo {
-                incarnation,
-                takeover,
-                ..
-            }) = self.status[index].session
-            else {
-                continue;
-            };
-            let is_exempt =
-                timing.restart_grace.is_zero() || self.is_newly_deployed(index, incarnation);
-            self.grace_ends[index] = match takeover {
-                Some(takeover) => takeover.opens,
-                None if is_exempt => Time::ORIGIN,
-                None => incarnation.latest_start.plus(timing.grace()),
-            };
+            if let Ok(session) = self.session(index) {
+                self.grace_ends[index] = self.find_grace_end(index, session, timing);
+            }
         }
     }
 
-    /// Takes the reading of a node's clock from `status`. Returns whether nothing else has changed.
-    pub(crate) fn read_clock(&mut self, index: NodeIndex, status: &Status) -> bool {
-        let known = &mut self.status[index];
-        if let (Ok(known), Ok(session)) = (&mut known.session, &status.session)
-            && known.id == session.id
-        {
-            known.clock = session.clock;
-        }
-        known == status
-    }
-
-    /// Whether the latest readings of the clocks change which nodes are ahead.
-    pub(crate) fn have_clocks_changed(&self, timing: &Timing) -> bool {
-        self.status.len() > 1 && self.find_clocks_ahead(timing) != self.clocks_ahead
-    }
-
-    pub(crate) fn clocks_ahead(&self) -> &[NodeIndex] {
-        &self.clocks_ahead
-    }
-
-    /// The nodes whose clocks are far ahead of those of a quorum. A counter follows its node's
-    /// clock, and tokens follow the highest counter, so they would fall when such a node is
-    /// replaced (S2). A holder already has its token, so it may still use such a node.
-    fn find_clocks_ahead(&self, timing: &Timing) -> PerNode<NodeIndex> {
-        let clock = |index: NodeIndex| Some(self.status[index].session.as_ref().ok()?.clock);
-        let latest = self.indices().filter_map(clock).map(|clock| clock.at).max();
-        let reading = |index| Some(Duration::from_micros(clock(index)?.at(latest?, 0.0)));
-        let Some(quorum) = self.quorum().earliest(self.indices().filter_map(reading)) else {
-            return PerNode::new();
-        };
-        let most = quorum.saturating_add(timing.longest_clock_lead());
-        self.indices()
-            .filter(|index| reading(*index) > Some(most))
-            .collect()
-    }
+    // ---- Connections
 
     pub(crate) fn quorum(&self) -> Quorum {
         Quorum::of(self.status.len())
@@ -234,14 +203,6 @@ impl Nodes {
 
     pub(crate) fn indices(&self) -> std::ops::Range<NodeIndex> {
         0..self.status.len()
-    }
-
-    /// The error for a connected node whose clock is too far ahead to request a ticket or a first
-    /// vote from it.
-    pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&Cause> {
-        self.clocks_ahead
-            .contains(&index)
-            .then_some(&Cause::ClockAhead)
     }
 
     pub(crate) fn status(&self, index: NodeIndex) -> &Status {
@@ -258,20 +219,123 @@ impl Nodes {
         self.status[index].attempt.is_none()
     }
 
+    /// Whether a quorum of the nodes pushes to this client.
+    pub(crate) fn pushes(&self) -> bool {
+        let pushing = self.sessions_for_waiters().filter(|session| session.pushes);
+        pushing.count() >= self.quorum().size()
+    }
+
+    /// Whether a new client has yet to learn if a quorum can vote.
+    pub(crate) fn is_starting(&self, now: Time, timing: &Timing) -> bool {
+        // Too few nodes have replied so far, but the others still may.
+        if self.quorum_grace_end().is_none() {
+            let has_failed = |status: &&Status| status.attempt.is_some() && status.session.is_err();
+            let failed = self.status.iter().filter(has_failed).count();
+            return self.quorum().possible_without(failed);
+        }
+
+        // The pause may be only the time that the client needs to join a term.
+        let is_joining = self.status.iter().any(|status| status.resumes.is_some());
+        (is_joining && self.is_paused(now)) || self.may_leave_grace(now, timing)
+    }
+
+    fn sessions_for_waiters(&self) -> impl Iterator<Item = &SessionInfo> {
+        let usable = self
+            .indices()
+            .filter(|index| self.clock_error(*index).is_none());
+        usable.flat_map(|index| self.session(index))
+    }
+
+    // ---- Clocks
+
+    /// Takes the reading of a node's clock from `status`, if that is about the known session.
+    pub(crate) fn read_clock(&mut self, index: NodeIndex, status: &Status) {
+        if let Ok(known) = &mut self.status[index].session
+            && let Ok(reported) = &status.session
+            && known.id == reported.id
+        {
+            known.clock = reported.clock;
+        }
+    }
+
+    /// Whether the latest readings of the clocks change which nodes are ahead.
+    pub(crate) fn have_clocks_changed(&self, timing: &Timing) -> bool {
+        self.status.len() > 1 && self.find_clocks_ahead(timing) != self.clocks_ahead
+    }
+
+    pub(crate) fn clocks_ahead(&self) -> &[NodeIndex] {
+        &self.clocks_ahead
+    }
+
+    /// The error for a connected node whose clock is too far ahead to request a ticket or a first
+    /// vote from it.
+    pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&Cause> {
+        let is_ahead = self.clocks_ahead.contains(&index);
+        is_ahead.then_some(&Cause::ClockAhead)
+    }
+
+    /// The hint for commands that are sent now: a little above the most advanced clock, in
+    /// microseconds (R8). A single node has no others to agree with, and needs none.
+    pub(crate) fn hint(&self, now: Time, timing: &Timing) -> u64 {
+        if self.status.len() == 1 {
+            return 0;
+        }
+
+        let time = now.plus(HINT_LEAD);
+        let reading = |session: &SessionInfo| session.clock.at(time, timing.clock_drift_factor);
+        self.sessions_for_waiters().map(reading).max().unwrap_or(0)
+    }
+
+    /// The nodes whose clocks are far ahead of those of a quorum. A counter follows its node's
+    /// clock, and tokens follow the highest counter, so they would fall when such a node is
+    /// replaced (S2).
+    fn find_clocks_ahead(&self, timing: &Timing) -> PerNode<NodeIndex> {
+        let clock_of = |index| Some(self.session(index).ok()?.clock);
+
+        // The clocks were read at different times, so compare them as of the latest reading.
+        let reading_times = self.indices().filter_map(clock_of).map(|clock| clock.at);
+        let Some(time) = reading_times.max() else {
+            return PerNode::new();
+        };
+        let reading_of = |index| Some(Duration::from_micros(clock_of(index)?.at(time, 0.0)));
+
+        let readings = self.indices().filter_map(reading_of);
+        let Some(quorum_reading) = self.quorum().earliest(readings) else {
+            return PerNode::new();
+        };
+        let limit = quorum_reading.saturating_add(timing.longest_clock_lead());
+        self.indices()
+            .filter(|index| reading_of(*index) > Some(limit))
+            .collect()
+    }
+
+    // ---- Graces
+
     /// When a connected node's grace ends.
     pub(crate) fn grace_end(&self, index: NodeIndex) -> Time {
         self.grace_ends[index]
     }
 
+    /// The error for a connected node that is in its grace.
+    pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<Cause> {
+        let left = self.grace_end(index).since(now);
+        if left.is_zero() || self.session(index).is_err() {
+            return None;
+        }
+
+        if self.has_failed_over(index) {
+            Some(Cause::Failover { left })
+        } else {
+            Some(Cause::RestartGrace { left })
+        }
+    }
+
     /// From when a connected node can prolong a valid vote.
     pub(crate) fn renews_from(&self, index: NodeIndex) -> Time {
-        let takeover = self
-            .session(index)
-            .ok()
-            .and_then(|session| session.takeover);
-        takeover.map_or(Time::ORIGIN, |takeover| {
-            takeover.renews_from.min(takeover.opens)
-        })
+        match self.takeover(index) {
+            Some(takeover) => takeover.renews_from.min(takeover.opens),
+            None => Time::ORIGIN,
+        }
     }
 
     /// From when a connected node may give out new tickets. After a failover, the old ones must be
@@ -285,140 +349,139 @@ impl Nodes {
     }
 
     pub(crate) fn has_failed_over(&self, index: NodeIndex) -> bool {
-        self.session(index)
-            .is_ok_and(|session| session.takeover.is_some_and(|it| it.is_failover))
+        self.takeover(index)
+            .is_some_and(|takeover| takeover.is_failover)
+    }
+
+    fn takeover(&self, index: NodeIndex) -> Option<Takeover> {
+        self.session(index).ok()?.takeover
     }
 
     /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many
     /// are down.
     pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
-        let end = |index| {
-            self.session(index)
-                .map(|_| self.grace_ends[index])
-                .ok()
-                .or(self.status[index].resumes)
-        };
-        self.quorum().earliest(self.indices().filter_map(end))
+        let ends = self
+            .indices()
+            .filter_map(|index| match self.session(index) {
+                Ok(_) => Some(self.grace_ends[index]),
+                Err(_) => self.status[index].resumes,
+            });
+        self.quorum().earliest(ends)
+    }
+
+    /// Whether graces are known to keep a quorum from voting at `now`.
+    pub(crate) fn is_paused(&self, now: Time) -> bool {
+        self.quorum_grace_end().is_some_and(|end| now < end)
     }
 
     /// Until when graces have kept, or will keep, a quorum from voting. Losing a connection does
     /// not shorten the part of that pause that has already passed.
     pub(crate) fn paused_until(&self) -> Time {
-        self.quorum_grace_end()
-            .unwrap_or_default()
-            .max(self.was_paused_until)
+        let grace_end = self.quorum_grace_end().unwrap_or(Time::ORIGIN);
+        grace_end.max(self.was_paused_until)
     }
+
+    fn find_grace_end(&self, index: NodeIndex, session: &SessionInfo, timing: &Timing) -> Time {
+        if let Some(takeover) = session.takeover {
+            return takeover.opens;
+        }
+        if timing.restart_grace.is_zero() || self.is_newly_deployed(index, session.incarnation) {
+            return Time::ORIGIN;
+        }
+        session.incarnation.latest_start.plus(timing.grace())
+    }
+
+    // ---- New deployments
 
     /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes
     /// fail or started at the same time.
     pub(crate) fn may_leave_grace(&self, now: Time, timing: &Timing) -> bool {
         let may_be_new = !self.has_heard_all() && self.common_start(timing).is_some();
-        may_be_new && self.quorum_grace_end() > Some(now)
+        may_be_new && self.is_paused(now)
     }
 
-    /// Whether a new client has yet to learn if a quorum can vote.
-    pub(crate) fn is_starting(&self, now: Time, timing: &Timing) -> bool {
-        let failed = self
-            .status
-            .iter()
-            .filter(|it| it.attempt.is_some() && it.session.is_err())
-            .count();
-        let is_open = self.quorum_grace_end().is_none() && self.quorum().possible_without(failed);
-        let is_joining = self.status.iter().any(|it| it.resumes.is_some());
-        let is_paused = self.quorum_grace_end() > Some(now);
-        is_open || is_joining && is_paused || self.may_leave_grace(now, timing)
-    }
-
-    /// The error for a connected node that is in its grace.
-    pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<Cause> {
-        let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
-        self.session(index)
-            .is_ok()
-            .then(|| match self.has_failed_over(index) {
-                true => Cause::Failover { left },
-                false => Cause::RestartGrace { left },
-            })
-    }
-
-    /// Whether a quorum of the nodes pushes to this client.
-    pub(crate) fn pushes(&self) -> bool {
-        self.sessions().filter(|session| session.pushes).count() >= self.quorum().size()
-    }
-
-    /// The hint for commands that are sent now: a little above the most advanced clock, in
-    /// microseconds (R8). A single node has no others to agree with, and needs none.
-    pub(crate) fn hint(&self, now: Time, timing: &Timing) -> u64 {
-        if self.status.len() == 1 {
-            return 0;
+    fn note_first_contacts(&mut self) {
+        for (first_contact, status) in self.first_contacts.iter_mut().zip(&self.status) {
+            if first_contact.is_none()
+                && let Ok(session) = &status.session
+                && let Some(attempt) = status.attempt
+            {
+                let incarnation = session.incarnation;
+                *first_contact = Some(FirstContact {
+                    incarnation,
+                    attempt,
+                });
+            }
         }
-        let ahead = now.plus(HINT_LEAD);
-        let clocks = self
-            .sessions()
-            .map(|session| session.clock.at(ahead, timing.clock_drift_factor));
-        clocks.max().unwrap_or(0)
     }
 
-    /// The connections that waiters use.
-    fn sessions(&self) -> impl Iterator<Item = &SessionInfo> {
-        self.indices()
-            .filter(|it| self.clock_error(*it).is_none())
-            .flat_map(|it| self.session(it))
+    /// Decides whether the servers are a new deployment.
+    fn note_deployment(&mut self, timing: &Timing) {
+        // A server that answers late can still disprove it. An older one may know of leases that the
+        // others have forgotten. A younger one makes later clients wait for the grace, and their
+        // votes would block this client until then.
+        let Some(start) = self.common_start(timing) else {
+            self.deployed_at = None;
+            return;
+        };
+
+        if self.deployed_at.is_none() && self.has_heard_all() {
+            self.deployed_at = Some(start);
+        }
     }
 
-    fn first_incarnations(&self) -> impl Iterator<Item = Incarnation> {
-        self.first
-            .iter()
-            .flatten()
-            .map(|(incarnation, _)| *incarnation)
-    }
-
-    /// The range of times in which the first incarnations started, if they started together and may
-    /// pass for a new deployment.
-    fn common_start(&self, timing: &Timing) -> Option<(Time, Time)> {
-        if self
-            .first_incarnations()
-            .any(|incarnation| incarnation.may_have_restarted(timing))
+    /// The earliest start of the first incarnations, if they all started together and may pass for
+    /// a new deployment.
+    fn common_start(&self, timing: &Timing) -> Option<Time> {
+        let contacts = self.first_contacts.iter().flatten();
+        let incarnations = contacts.map(|contact| contact.incarnation);
+        if incarnations
+            .clone()
+            .any(|first| first.may_have_restarted(timing))
         {
             return None;
         }
-        let earliest = self
-            .first_incarnations()
-            .map(|incarnation| incarnation.earliest_start)
+
+        let earliest = incarnations
+            .clone()
+            .map(|first| first.earliest_start)
             .min()?;
-        let latest = self
-            .first_incarnations()
-            .map(|incarnation| incarnation.latest_start)
-            .max()?;
-        (latest.since(earliest) <= TOGETHER).then_some((earliest, latest))
+        let latest = incarnations.map(|first| first.latest_start).max()?;
+        (latest.since(earliest) <= TOGETHER).then_some(earliest)
     }
 
-    /// Whether the client has reached all nodes, or a quorum while the rest failed. A failure
-    /// counts only if its attempt began no earlier than those that reached the quorum: before that,
-    /// this client's own network may have been down.
+    /// Whether the client has reached all nodes, or a quorum while the rest failed.
     fn has_heard_all(&self) -> bool {
-        let attempts = self.first.iter().flatten().map(|(_, attempt)| *attempt);
-        let Some(reached) = self.quorum().earliest(attempts) else {
+        let contacts = self.first_contacts.iter().flatten();
+        let attempts = contacts.map(|contact| contact.attempt);
+        let Some(quorum_attempt) = self.quorum().earliest(attempts) else {
             return false;
         };
-        self.indices()
-            .all(|i| self.first[i].is_some() || self.status[i].attempt >= Some(reached))
+
+        // A failure counts only if its attempt began no earlier than those that reached the quorum.
+        // Before that, this client's own network may have been down.
+        self.indices().all(|index| {
+            let was_reached = self.first_contacts[index].is_some();
+            was_reached || self.status[index].attempt >= Some(quorum_attempt)
+        })
     }
 
-    /// Whether `incarnation` belongs to a new deployment. It never does if the client has seen an
-    /// earlier incarnation of the node.
+    /// Whether a node's `incarnation` belongs to a new deployment.
     fn is_newly_deployed(&self, index: NodeIndex, incarnation: Incarnation) -> bool {
-        let (Some((start, _)), Some((first, _))) = (self.deployed, self.first[index]) else {
+        let (Some(deployed_at), Some(contact)) = (self.deployed_at, self.first_contacts[index])
+        else {
             return false;
         };
-        let is_first =
-            first.id == incarnation.id && incarnation.earliest_start <= first.latest_start;
+
+        // A restart that this client has witnessed always gets the grace.
+        let first = contact.incarnation;
+        if incarnation.id != first.id || incarnation.earliest_start > first.latest_start {
+            return false;
+        }
+
         // If another server has served in between, the first one's start counts from its return.
-        is_first
-            && first
-                .latest_start
-                .max(incarnation.latest_start)
-                .since(start)
-                <= TOGETHER
+        let latest_start = first.latest_start.max(incarnation.latest_start);
+        latest_start.since(deployed_at) <= TOGETHER
     }
 }
 
@@ -470,9 +533,10 @@ mod tests {
             ..Timing::default()
         };
         let mut nodes = Nodes::new(vec![down(None); 3], &timing);
-        states
-            .iter()
-            .for_each(|state| nodes.update(state.to_vec(), at(100), &timing));
+        for state in states {
+            nodes.update(state.to_vec(), at(100), &timing);
+        }
+
         let is_exempt =
             |i: &usize| nodes.session(*i).is_ok() && nodes.grace_end(*i) == Time::ORIGIN;
         nodes.indices().filter(is_exempt).collect()

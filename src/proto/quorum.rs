@@ -37,9 +37,11 @@ impl Quorum {
         if self.nodes == 1 {
             return values.next();
         }
+
+        // In ascending order, the last `size` values are all at least as large as the first of them.
         let mut values: PerNode<T> = values.collect();
-        let index = values.len().checked_sub(self.size())?;
         values.sort_unstable();
+        let index = values.len().checked_sub(self.size())?;
         values.get(index).copied()
     }
 

@@ -10,11 +10,12 @@ use crate::error::ErrorKind;
 /// The longest name of a resource, in bytes, prefix included: 16 KiB.
 pub(crate) const MAX_NAME: usize = 16 * 1024;
 
-const SUFFIXES: [&str; 3] = [
-    ":redlock-fifo:queue",
-    ":redlock-fifo:waiters",
-    ":redlock-fifo:seq",
-];
+const QUEUE: &str = ":redlock-fifo:queue";
+const WAITERS: &str = ":redlock-fifo:waiters";
+const COUNTER: &str = ":redlock-fifo:seq";
+
+/// What ends the keys that are derived from a resource's first key, in the order of the scripts.
+const SUFFIXES: [&str; 3] = [QUEUE, WAITERS, COUNTER];
 
 /// Follows the name in the first key of a semaphore, so that a lock of the same name is unrelated.
 pub(crate) const SEMAPHORE: &str = ":redlock-fifo:permits";
@@ -33,8 +34,10 @@ pub(crate) struct Resource {
     keys: Box<str>,
     /// Where each key ends.
     ends: [usize; 4],
-    /// Where the name starts and ends in the first key.
-    name: (usize, usize),
+    /// Where the name starts in the first key.
+    name_start: usize,
+    /// Where the name ends in the first key.
+    name_end: usize,
 }
 
 impl Resource {
@@ -48,58 +51,53 @@ impl Resource {
         Self::new(prefix, name, SEMAPHORE)
     }
 
-    fn new(prefix: &str, name: &str, kind: &str) -> Result<Self, ErrorKind> {
-        let refuse = |reason| Err(ErrorKind::invalid(reason));
+    /// Builds the keys. The first one is the prefix, the name and `kind_suffix`.
+    fn new(prefix: &str, name: &str, kind_suffix: &str) -> Result<Self, ErrorKind> {
         if name.is_empty() {
-            return refuse("the name is empty");
+            return Err(ErrorKind::invalid("the name is empty"));
         }
-        let length = prefix.len() + name.len();
-        if length > MAX_NAME {
-            return refuse("the name is longer than 16 KiB, with its prefix");
+        let name_end = prefix.len() + name.len();
+        if name_end > MAX_NAME {
+            return Err(ErrorKind::invalid(
+                "the name is longer than 16 KiB, with its prefix",
+            ));
         }
-        let suffixes: usize = SUFFIXES.iter().map(|suffix| suffix.len()).sum();
-        let mut keys =
-            String::with_capacity(4 * (length + kind.len()) + 2 * SUFFIXES.len() + suffixes);
+
+        let first_key_end = name_end + kind_suffix.len();
+        let derived_length = |suffix: &str| "{}".len() + first_key_end + suffix.len();
+        let capacity = first_key_end + SUFFIXES.map(derived_length).iter().sum::<usize>();
+        let mut keys = String::with_capacity(capacity);
+
         keys.push_str(prefix);
         keys.push_str(name);
-        let (open, close) = match tag(&keys) {
-            // `{R}` would share the queue of `R`, so a vote for `R` could go to a waiter for `{R}`.
-            Some(tag) if tag.len() + 2 == length => {
-                return refuse(
-                    "the name is only a hash tag; remove the braces, or add text outside them",
-                );
+        check_name(&keys).map_err(ErrorKind::invalid)?;
+        let needs_tag = !has_tag(&keys);
+        keys.push_str(kind_suffix);
+
+        // A derived key gets the first key as its hash tag, unless that already has one.
+        let [queue_end, waiters_end, counter_end] = SUFFIXES.map(|suffix| {
+            if needs_tag {
+                keys.push('{');
             }
-            Some(_) => ("", ""),
-            None if keys.contains(['{', '}']) => {
-                return refuse(
-                    "the name has a brace but no hash tag; remove it, or put text between two braces",
-                );
+            keys.extend_from_within(..first_key_end);
+            if needs_tag {
+                keys.push('}');
             }
-            None => ("{", "}"),
-        };
-        if keys.contains(RESERVED) {
-            return refuse("the name contains `:redlock-fifo:`, which is reserved");
-        }
-        keys.push_str(kind);
-        let (name, length) = ((prefix.len(), length), keys.len());
-        let mut ends = [length; 4];
-        for (end, suffix) in ends[1..].iter_mut().zip(SUFFIXES) {
-            keys.push_str(open);
-            keys.extend_from_within(..length);
-            keys.push_str(close);
             keys.push_str(suffix);
-            *end = keys.len();
-        }
+            keys.len()
+        });
+
         Ok(Self {
             keys: keys.into(),
-            ends,
-            name,
+            ends: [first_key_end, queue_end, waiters_end, counter_end],
+            name_start: prefix.len(),
+            name_end,
         })
     }
 
     /// The name as the user gave it.
     pub(crate) fn name(&self) -> &str {
-        &self.keys[self.name.0..self.name.1]
+        &self.keys[self.name_start..self.name_end]
     }
 
     /// The keys in the order that the scripts expect: lock, queue, waiters, counter.
@@ -109,20 +107,43 @@ impl Resource {
     }
 
     pub(crate) fn is_semaphore(&self) -> bool {
-        self.name.1 < self.ends[0]
+        self.name_end < self.first_key().len()
+    }
+
+    fn first_key(&self) -> &str {
+        let [end, ..] = self.ends;
+        &self.keys[..end]
     }
 }
 
 /// The first key determines the others, so it is enough to hash that.
 impl Hash for Resource {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write(&self.keys.as_bytes()[..self.ends[0]]);
+        state.write(self.first_key().as_bytes());
     }
+}
+
+/// Checks that the keys derived from a name, prefix included, can share its hash slot and are no
+/// other resource's keys.
+fn check_name(name: &str) -> Result<(), &'static str> {
+    // `{R}` would share the queue of `R`, so a vote for `R` could go to a waiter for `{R}`.
+    if only_tag(name).is_some() {
+        return Err("the name is only a hash tag; remove the braces, or add text outside them");
+    }
+    if !has_tag(name) && name.contains(['{', '}']) {
+        return Err(
+            "the name has a brace but no hash tag; remove it, or put text between two braces",
+        );
+    }
+    if name.contains(RESERVED) {
+        return Err("the name contains `:redlock-fifo:`, which is reserved");
+    }
+    Ok(())
 }
 
 /// The key of the counter that all names share on a single node.
 pub(crate) fn shared_counter(prefix: &str) -> String {
-    format!("{prefix}{}", SUFFIXES[2])
+    format!("{prefix}{COUNTER}")
 }
 
 /// The keys of a replicated server's term record; see `term.lua`.
@@ -142,16 +163,17 @@ pub(crate) fn tag(key: &str) -> Option<&str> {
 /// four keys.
 #[cfg(feature = "test-util")]
 pub(crate) fn owner_of(key: &str) -> (&str, usize) {
-    let stem = |(index, suffix)| Some((key.strip_suffix(suffix)?, index));
-    match (1..).zip(SUFFIXES).find_map(stem) {
-        Some((stem, index)) => (
-            tag(stem)
-                .filter(|tag| tag.len() + 2 == stem.len())
-                .unwrap_or(stem),
-            index,
-        ),
-        None => (key, 0),
+    for (index, suffix) in (1..).zip(SUFFIXES) {
+        if let Some(stem) = key.strip_suffix(suffix) {
+            return (only_tag(stem).unwrap_or(stem), index);
+        }
     }
+    (key, 0)
+}
+
+/// The hash tag of `text`, if there is nothing outside its braces.
+fn only_tag(text: &str) -> Option<&str> {
+    tag(text).filter(|tag| tag.len() + "{}".len() == text.len())
 }
 
 /// Whether `prefix` itself contains a hash tag.

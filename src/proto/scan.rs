@@ -19,9 +19,10 @@ const EAGER_ROUNDS: u32 = 3;
 /// The scan of a request. It lasts only while the request's quorum of votes is unbroken.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Scan {
-    /// When the first round began, and when the present one did.
-    first: Time,
-    pub(crate) began: Time,
+    /// When the first round began.
+    began_at: Time,
+    /// When the present round began.
+    round_began_at: Time,
     rounds: u32,
     /// The lists of the present round.
     lists: Vec<(NodeIndex, List)>,
@@ -32,16 +33,21 @@ pub(crate) struct Scan {
 impl Scan {
     pub(crate) fn new(now: Time) -> Self {
         Self {
-            first: now,
-            began: now,
+            began_at: now,
+            round_began_at: now,
             rounds: 1,
             lists: Vec::new(),
             suspects: None,
         }
     }
 
+    pub(crate) fn round_began_at(&self) -> Time {
+        self.round_began_at
+    }
+
     pub(crate) fn next_round(&mut self, now: Time) {
-        (self.began, self.rounds) = (now, self.rounds.saturating_add(1));
+        self.round_began_at = now;
+        self.rounds = self.rounds.saturating_add(1);
         self.lists.clear();
     }
 
@@ -49,9 +55,9 @@ impl Scan {
     /// replies are expected.
     pub(crate) fn next_round_at(&self, is_complete: bool) -> Time {
         if is_complete && self.rounds < EAGER_ROUNDS {
-            return self.began;
+            return self.round_began_at;
         }
-        doubling(self.first, self.began)
+        doubling(self.began_at, self.round_began_at)
     }
 
     /// How many lists the present round has.
@@ -59,16 +65,19 @@ impl Scan {
         self.lists.len()
     }
 
-    /// Adds a node's list to the present round.
+    /// Adds a node's list to the present round, and clears the requests that a quorum does not list.
     pub(crate) fn add(&mut self, node: NodeIndex, list: List, quorum: Quorum) {
         self.lists.retain(|(other, _)| *other != node);
         self.lists.push((node, list));
+
+        // A request that is on at most `spare` lists is missing from a quorum of them.
         let Some(spare) = self.lists.len().checked_sub(quorum.size()) else {
             return;
         };
-        // A request that is on at most `spare` lists is missing from a quorum of them.
         let lists = self.lists.iter().map(|(_, list)| &**list);
         let mut suspects = on_at_least(spare + 1, lists);
+
+        // A request that an earlier round has cleared stays cleared.
         if let Some(earlier) = &self.suspects {
             suspects.retain(|suspect| earlier.binary_search(suspect).is_ok());
         }
@@ -82,10 +91,14 @@ impl Scan {
 
     /// Whether the scan has shown that there is room for `own`.
     pub(crate) fn has_room(&self, own: Listed) -> bool {
-        self.suspects.as_ref().is_some_and(|suspects| {
-            let limit = suspects.iter().map(|it| it.limit).fold(own.limit, u32::max);
-            weight_with(own, suspects) <= limit.into()
-        })
+        let Some(suspects) = &self.suspects else {
+            return false;
+        };
+
+        // If clients disagree on the limit, the largest applies (S8).
+        let limits = suspects.iter().map(|suspect| suspect.limit);
+        let limit = limits.fold(own.limit, u32::max);
+        weight_with(own, suspects) <= u64::from(limit)
     }
 }
 
@@ -94,9 +107,10 @@ pub(crate) fn on_at_least<'a>(
     least: usize,
     lists: impl Iterator<Item = &'a [Listed]>,
 ) -> Vec<Listed> {
-    let mut all: Vec<Listed> = lists.flatten().copied().collect();
     // The lists are sorted, and the stable sort merges such runs in linear time.
+    let mut all: Vec<Listed> = lists.flatten().copied().collect();
     all.sort();
+
     all.chunk_by(PartialEq::eq)
         .filter(|same| same.len() >= least)
         .map(|same| same[0])
@@ -106,5 +120,6 @@ pub(crate) fn on_at_least<'a>(
 /// The weight of `own` and `others` together. `own` counts once, even if it is among them.
 pub(crate) fn weight_with(own: Listed, others: &[Listed]) -> u64 {
     let others = others.iter().filter(|other| other.id != own.id);
-    others.chain([&own]).map(|it| u64::from(it.weight)).sum()
+    let weight_of_others: u64 = others.map(|other| u64::from(other.weight)).sum();
+    weight_of_others + u64::from(own.weight)
 }

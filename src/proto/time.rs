@@ -1,4 +1,5 @@
-//! Timestamps, which come from the client's [`Clock`](crate::runtime::Clock).
+//! Timestamps: [`Time`] from the client's [`Clock`](crate::runtime::Clock), and [`ServerTime`] from
+//! a server's.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -9,7 +10,7 @@ use std::{num::NonZeroU64, time::Duration};
 pub(crate) struct Time(NonZeroU64);
 
 impl Time {
-    /// The earliest possible time.
+    /// The earliest possible time, for "long ago".
     pub(crate) const ORIGIN: Self = Self(NonZeroU64::MIN);
 
     /// The latest possible time.
@@ -27,13 +28,15 @@ impl Time {
 
     /// Subtracts `duration`, saturating at the origin.
     pub(crate) fn minus(self, duration: Duration) -> Self {
-        NonZeroU64::new(self.0.get().saturating_sub(nanos(duration))).map_or(Self::ORIGIN, Self)
+        let count = self.0.get().saturating_sub(nanos(duration));
+        NonZeroU64::new(count).map_or(Self::ORIGIN, Self)
     }
 
     /// Rounds down to a multiple of `grid`, so that commands due at about the same time share a
     /// batch.
     pub(crate) fn aligned(self, grid: Duration) -> Self {
-        let (elapsed, grid) = (self.0.get() - 1, nanos(grid).max(1));
+        let elapsed = self.0.get() - 1;
+        let grid = nanos(grid).max(1);
         Self(NonZeroU64::MIN.saturating_add(elapsed / grid * grid))
     }
 }
@@ -44,11 +47,31 @@ impl Default for Time {
     }
 }
 
+/// An instant on a server's wall clock, in milliseconds since 1970. It cannot be compared with a
+/// [`Time`], or with the instants of another server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct ServerTime(u64);
+
+impl ServerTime {
+    pub(crate) const fn from_millis(millis: u64) -> Self {
+        Self(millis)
+    }
+
+    pub(crate) const fn as_millis(self) -> u64 {
+        self.0
+    }
+
+    /// Adds the whole milliseconds of `duration`, saturating on overflow.
+    pub(crate) fn plus(self, duration: Duration) -> Self {
+        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(millis))
+    }
+}
+
+/// The nanoseconds of `duration`, saturating on overflow.
 fn nanos(duration: Duration) -> u64 {
-    duration
-        .as_secs()
-        .saturating_mul(1_000_000_000)
-        .saturating_add(duration.subsec_nanos().into())
+    let whole_seconds = duration.as_secs().saturating_mul(1_000_000_000);
+    whole_seconds.saturating_add(duration.subsec_nanos().into())
 }
 
 #[cfg(test)]

@@ -133,9 +133,11 @@ impl Timing {
     /// validity leaves less than `least_validity`, so the request would keep its votes without ever
     /// taking the lock (L1).
     pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
+        let third_of_period = self.period(ttl) / 3;
+        let third_of_validity = self.refresh(ttl) + GRANULARITY;
         self.node_timeout
-            .min(self.period(ttl) / 3)
-            .min(self.refresh(ttl) + GRANULARITY)
+            .min(third_of_period)
+            .min(third_of_validity)
     }
 
     /// How long a vote of `ttl` is valid after its command was sent.
@@ -146,10 +148,8 @@ impl Timing {
 
     /// The shortest ttl whose vote is valid for `validity`, if no lease period limits it.
     pub(crate) fn ttl_for(&self, validity: Duration) -> Duration {
-        scaled(
-            validity.saturating_add(GRANULARITY),
-            1.0 / (1.0 - self.clock_drift_factor),
-        )
+        let before_drift = validity.saturating_add(GRANULARITY);
+        scaled(before_drift, 1.0 / (1.0 - self.clock_drift_factor))
     }
 
     /// The minimum validity that a guard starts with.
@@ -169,31 +169,33 @@ impl Timing {
 
     /// How often a waiter polls when it cannot rely on a push.
     pub(crate) fn poll(&self, ttl: Duration) -> Duration {
-        self.fifo_retry_delay
-            .max(PAUSE)
-            .min(self.keep_alive(self.waiter_ttl(ttl)))
+        let keep_alive = self.keep_alive(self.waiter_ttl(ttl));
+        self.fifo_retry_delay.max(PAUSE).min(keep_alive)
     }
 
-    /// How often a waiter polls nodes that never push. It polls more often as its turn nears, and
-    /// less often the longer the queue has `stood` still.
+    /// How often a waiter at `position` polls nodes that never push, if it has not moved for
+    /// `stalled_for`.
     pub(crate) fn poll_without_pushes(
         &self,
         ttl: Duration,
         position: u64,
-        stood: Duration,
+        stalled_for: Duration,
     ) -> Duration {
+        // The waiter polls more often as its turn nears, and less often while the queue stands still.
         let turns = u32::try_from(position)
             .unwrap_or(u32::MAX)
             .saturating_add(1);
-        let near = (LEAST_INTERVAL * turns).max(stood / 4).min(self.poll(ttl));
-        near.max(self.keep_alive(far_waiter_ttl(position)))
+        let adaptive = (LEAST_INTERVAL * turns).max(stalled_for / 4);
+        let interval = adaptive.min(self.poll(ttl));
+
+        // Far from the front, polls are no more frequent than keep-alives (R13).
+        interval.max(self.keep_alive(far_waiter_ttl(position)))
     }
 
     /// How long a request waits to retry a failed node, if its place lasts for `waiter_ttl`.
     pub(crate) fn retry(&self, waiter_ttl: Duration) -> Duration {
-        self.retry_delay
-            .max(LEAST_RETRY)
-            .min(self.keep_alive(waiter_ttl) / 2)
+        let longest = self.keep_alive(waiter_ttl) / 2;
+        self.retry_delay.max(LEAST_RETRY).min(longest)
     }
 
     /// The time limit of a try when the nodes disagree (R11).
@@ -227,6 +229,7 @@ impl Timing {
     }
 }
 
+/// How long the place of a waiter lasts because of the number `ahead` of it; zero at the front.
 fn far_waiter_ttl(ahead: u64) -> Duration {
     let behind_front = u32::try_from(ahead.saturating_sub(FRONT)).unwrap_or(u32::MAX);
     (TTL_PER_WAITER * behind_front).min(LONGEST_FAR_TTL)
@@ -240,13 +243,16 @@ pub(crate) fn scaled(duration: Duration, factor: f64) -> Duration {
 
 /// Validates a ttl, and rounds it down to whole milliseconds as the nodes count it.
 pub(crate) fn valid_ttl(ttl: Duration) -> Result<Duration, ErrorKind> {
-    match whole_millis(ttl) {
-        _ if ttl > MAX_TTL => Err(ErrorKind::invalid("the ttl must be at most 69 years")),
-        ttl if ttl < MIN_TTL => Err(ErrorKind::invalid(format!(
-            "a ttl of {ttl:?} is too short; the minimum is {MIN_TTL:?}"
-        ))),
-        ttl => Ok(ttl),
+    if ttl > MAX_TTL {
+        return Err(ErrorKind::invalid("the ttl must be at most 69 years"));
     }
+
+    let ttl = whole_millis(ttl);
+    if ttl < MIN_TTL {
+        let reason = format!("a ttl of {ttl:?} is too short; the minimum is {MIN_TTL:?}");
+        return Err(ErrorKind::invalid(reason));
+    }
+    Ok(ttl)
 }
 
 /// `duration` rounded down to whole milliseconds.
@@ -261,10 +267,8 @@ pub(crate) fn whole_millis_up(duration: Duration) -> Duration {
 
 /// The whole milliseconds of `duration`.
 pub(crate) fn as_millis(duration: Duration) -> u64 {
-    duration
-        .as_secs()
-        .saturating_mul(1000)
-        .saturating_add(duration.subsec_millis().into())
+    let whole_seconds = duration.as_secs().saturating_mul(1000);
+    whole_seconds.saturating_add(duration.subsec_millis().into())
 }
 
 /// `interval` after `from`, or up to an eighth sooner, so that commands due at about the same time
@@ -276,7 +280,8 @@ pub(crate) fn coalesce(from: Time, interval: Duration) -> Time {
 /// The next time after `last` in a backoff that doubles the distance from `start`, beginning at
 /// [`PUSH_WAIT`].
 pub(crate) fn doubling(start: Time, last: Time) -> Time {
-    start.max(last).plus(last.since(start).max(PUSH_WAIT))
+    let delay = last.since(start).max(PUSH_WAIT);
+    start.max(last).plus(delay)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! How a request handles replies, pushes, reconnects and the passing of time.
 
-use super::{Aside, Cx, End, Phase, Request, WAITING};
+use super::{Aside, Cx, End, Phase, Request};
 use crate::{
     error::{Cause, LeaseLost},
     proto::{
@@ -22,15 +22,20 @@ impl Request {
         reply: Result<Reply, Cause>,
         cx: Cx<'_>,
     ) {
+        // Time comes first, so that a late reply cannot revive a lease that has run out (R7).
         self.handle_timeout(cx);
+
         match reply {
             Ok(reply) => self.on_reply(node, reply, cx),
             Err(error) => self.votes[node].on_error(error),
         }
-        // A flapping connection may be up again each time the caller polls.
-        if self.checked.is_some() {
+
+        // A waiter past its time limit must notice an outage here, because a flapping connection
+        // may be up again each time its caller polls.
+        if self.progress.checked_at().is_some() {
             self.note_outage(cx);
         }
+
         self.handle_timeout(cx);
     }
 
@@ -44,7 +49,7 @@ impl Request {
     /// The node has a new connection. It may have restarted, or dropped the request's place (R4,
     /// R7).
     pub(crate) fn handle_reconnect(&mut self, node: NodeIndex) {
-        self.votes[node].ask_again();
+        self.votes[node].call_mut().ask_again();
     }
 
     /// The client has a quorum of connections again, after an attempt to connect had failed.
@@ -53,150 +58,193 @@ impl Request {
     /// stood in a queue therefore gives them time to return, and then finds out whether it is
     /// outranked (F2).
     pub(crate) fn handle_return(&mut self, cx: Cx<'_>) {
-        let stood_in_queue = self.waits() && self.position.is_some();
-        // Connections that keep breaking must not put the turn off for ever (L1).
-        if stood_in_queue && self.resumes <= cx.now {
-            self.resumes = cx.now.plus(RETURN_TIME + cx.timing.timeout(self.ttl));
+        if self.waits() && self.progress.has_queued() {
+            let duration = RETURN_TIME + cx.timing.timeout(self.ttl);
+            self.progress.hold_back(duration, cx.now);
         }
     }
 
     /// Makes the transitions that follow from the present state and time.
     pub(crate) fn handle_timeout(&mut self, cx: Cx<'_>) {
-        match &self.phase {
+        match self.phase {
             Phase::Waiting { .. } => self.advance_waiter(cx),
-            Phase::Aside(Aside::CutOff) => {
-                let answers = |node: NodeIndex| {
-                    self.votes[node].is_released() && self.failure(node, cx).is_none()
-                };
-                if cx.nodes.indices().filter(|node| answers(*node)).count() >= self.quorum().size()
-                {
-                    self.phase = WAITING;
-                }
-            }
-            Phase::Held(lease) if lease.max_hold_end.is_some_and(|limit| limit <= cx.now) => {
-                self.lose(LeaseLost::MaxHold, cx);
-            }
-            Phase::Held(lease) if self.lease_end(lease, cx.now) <= cx.now => {
-                // A deleted vote is the cause if no quorum has confirmed the lease since.
-                self.lose(
-                    lease
-                        .doubt
-                        .map_or(LeaseLost::Expired, |_| LeaseLost::QuorumLost),
-                    cx,
-                );
-            }
-            Phase::Held(lease) => {
-                let is_settled = lease
-                    .doubt
-                    .is_some_and(|doubt| self.confirmed(cx) >= Some(doubt));
-                if let (Phase::Held(lease), true) = (&mut self.phase, is_settled) {
-                    lease.doubt = None;
-                }
-            }
-            Phase::Aside(Aside::Unpolled) | Phase::Ended(_) => {}
+            Phase::Aside(Aside::CutOff) => self.rejoin_if_reachable(cx),
+            Phase::Held(_) => self.advance_holder(cx),
+            Phase::Aside(Aside::Unpolled) | Phase::Ended { .. } => {}
         }
     }
 
     fn on_reply(&mut self, node: NodeIndex, reply: Reply, cx: Cx<'_>) {
-        let was_foreign =
-            std::mem::replace(&mut self.is_foreign, matches!(reply, Reply::Foreign(_)));
-        self.events
-            .extend((self.is_foreign && !was_foreign).then_some(EventKind::Foreign));
-        let reply = if let Reply::Foreign(actual) = reply {
-            *actual
-        } else {
-            reply
+        let reply = self.unwrap_foreign(reply);
+
+        if self.lease().is_some() {
+            self.on_reply_to_holder(node, &reply, cx);
+            return;
+        }
+
+        self.votes[node].on_reply(&reply, cx.now, cx.timing);
+        let Phase::Waiting { scan, .. } = &mut self.phase else {
+            return;
         };
-        let (valid_before, vote) = (self.valid_until(cx.now), &mut self.votes[node]);
-        let was_valid = vote.validity(cx.now).is_some();
-        vote.on_reply(&reply, cx.now, cx.timing);
-        let was_deleted = was_valid && vote.validity(cx.now).is_none();
-        let is_current = vote.replied_round == self.round;
-        match (&mut self.phase, reply) {
-            (
-                Phase::Waiting { .. },
-                Reply::Voted {
-                    outranked: true, ..
-                },
-            ) => self.give_back(),
-            (
-                Phase::Waiting {
-                    scan: Some(scan), ..
-                },
-                Reply::Voted {
-                    owners: Some(list), ..
-                },
-            ) if is_current => {
-                scan.add(node, list, cx.nodes.quorum());
-            }
-            (Phase::Held(_), Reply::Revoked) => self.let_expire(LeaseLost::Revoked, cx),
-            (Phase::Held(_), Reply::Voted { .. }) => self.note_renewal(valid_before, cx),
-            (Phase::Held(_), _) => self.on_denial(was_deleted, cx),
-            _ => {}
+        let Reply::Voted {
+            outranked, owners, ..
+        } = reply
+        else {
+            return;
+        };
+
+        if outranked {
+            self.give_back();
+            return;
+        }
+
+        // Only the lists of one round can clear an id together (S8).
+        let is_of_this_round = self.votes[node].call().replied_round() == self.round;
+        if is_of_this_round
+            && let Some(scan) = scan
+            && let Some(owners) = owners
+        {
+            scan.add(node, owners, cx.nodes.quorum());
         }
     }
 
-    /// Gives back all votes, so that the earliest waiter can collect them (R2).
-    fn give_back(&mut self) {
-        self.votes.iter_mut().for_each(Vote::give_back);
-        self.hint = None;
-        self.events.push(EventKind::Split);
+    /// Notes whether the lock's key has a value that this crate did not write, and returns the
+    /// actual reply.
+    fn unwrap_foreign(&mut self, reply: Reply) -> Reply {
+        let Reply::Foreign(actual) = reply else {
+            self.is_foreign = false;
+            return reply;
+        };
+
+        if !self.is_foreign {
+            self.is_foreign = true;
+            self.events.push(EventKind::Foreign);
+        }
+        *actual
+    }
+
+    // ---- A holder
+
+    fn on_reply_to_holder(&mut self, node: NodeIndex, reply: &Reply, cx: Cx<'_>) {
+        let was_valid_until = self.valid_until(cx.now);
+        let vote = &mut self.votes[node];
+        let was_valid = vote.is_valid(cx.now);
+        vote.on_reply(reply, cx.now, cx.timing);
+        let was_deleted = was_valid && !vote.is_valid(cx.now);
+
+        match reply {
+            Reply::Voted { .. } => self.note_renewal(was_valid_until, cx),
+            Reply::Revoked => self.let_expire(LeaseLost::Revoked, cx),
+            _ => self.on_denial(was_deleted, cx),
+        }
     }
 
     /// Handles a node's reply that the holder has no vote there (R7).
     fn on_denial(&mut self, was_deleted: bool, cx: Cx<'_>) {
+        let has_quorum = self.valid_until(cx.now).is_some();
         let forgotten = self.count(|vote| vote.is_forgotten(cx.now));
-        if self.valid_until(cx.now).is_none() || forgotten >= self.quorum().size() {
+        if !has_quorum || forgotten >= self.quorum().size() {
             self.lose(LeaseLost::QuorumLost, cx);
-        } else if was_deleted {
-            // Whatever deleted this vote may have deleted others, and a repair would hide that.
+            return;
+        }
+
+        // Whatever deleted this vote may have deleted others, and a repair would hide that. So a
+        // quorum must first confirm the lease.
+        if was_deleted {
             let round = self.ask_all();
-            if let Phase::Held(lease) = &mut self.phase {
-                lease.doubt = Some(round);
+            if let Some(lease) = self.lease_mut() {
+                lease.doubted_round = Some(round);
             }
         }
     }
 
-    /// Reports a renewal once a quorum has replied. Each reply may advance the validity slightly,
-    /// so only an advance of half an interval counts.
-    fn note_renewal(&mut self, before: Option<Time>, cx: Cx<'_>) {
-        let after = self.valid_until(cx.now);
-        let (Phase::Held(lease), Some(before), Some(after)) = (&mut self.phase, before, after)
-        else {
+    /// Reports a renewal if a reply has advanced the lease from `was_valid_until`.
+    fn note_renewal(&mut self, was_valid_until: Option<Time>, cx: Cx<'_>) {
+        let (Some(old_end), Some(new_end)) = (was_valid_until, self.valid_until(cx.now)) else {
             return;
         };
-        if lease.renews && after >= lease.renewed_until.plus(cx.timing.refresh(lease.ttl) / 2) {
-            let (token, ttl) = (lease.token, cx.timing.period(lease.ttl));
-            self.events.push(EventKind::Renewed {
-                token,
-                margin: before.since(cx.now),
-                ttl,
-            });
-            lease.renewed_until = after;
+        let Some(lease) = self.lease_mut() else {
+            return;
+        };
+
+        // Each node's reply may advance the validity slightly. An advance of half an interval shows
+        // that a quorum has replied.
+        let least_advance = cx.timing.refresh(lease.ttl) / 2;
+        if !lease.auto_extend || new_end < lease.renewed_until.plus(least_advance) {
+            return;
+        }
+
+        lease.renewed_until = new_end;
+        let event = EventKind::Renewed {
+            token: lease.token,
+            margin: old_end.since(cx.now),
+            ttl: cx.timing.period(lease.ttl),
+        };
+        self.events.push(event);
+    }
+
+    /// Ends a lease whose time is up, or else drops a doubt that a quorum has settled.
+    fn advance_holder(&mut self, cx: Cx<'_>) {
+        let Some(lease) = self.lease() else {
+            return;
+        };
+
+        if lease.max_hold_end.is_some_and(|end| end <= cx.now) {
+            self.lose(LeaseLost::MaxHold, cx);
+            return;
+        }
+
+        if self.lease_end(lease, cx.now) <= cx.now {
+            // A deleted vote is the cause if no quorum has confirmed the lease since.
+            let why = match lease.doubted_round {
+                Some(_) => LeaseLost::QuorumLost,
+                None => LeaseLost::Expired,
+            };
+            self.lose(why, cx);
+            return;
+        }
+
+        if let Some(round) = lease.doubted_round
+            && self.confirmed_round(cx) >= Some(round)
+            && let Some(lease) = self.lease_mut()
+        {
+            lease.doubted_round = None;
         }
     }
 
-    fn advance_waiter(&mut self, cx: Cx<'_>) {
-        if self.is_try && self.is_blocked() && !self.may_see_a_pause(cx) {
-            return self.end(End::NotFree, cx);
+    // ---- A waiter
+
+    /// Gives back all votes, so that the earliest waiter can collect them (R2).
+    fn give_back(&mut self) {
+        debug_assert!(self.waits(), "a holder gives no vote back");
+
+        for vote in &mut self.votes {
+            vote.give_back();
         }
+        self.hint = None;
+        self.events.push(EventKind::Split);
+    }
+
+    /// Draws the conclusions from a waiter's votes: its ticket, its position and its turn.
+    fn advance_waiter(&mut self, cx: Cx<'_>) {
+        if self.is_try && self.is_blocked(cx) {
+            self.end(End::NotFree, cx);
+            return;
+        }
+
         self.agree(cx);
         self.move_up(cx.now);
         self.advance_scan(cx);
-        let (is_granted, waiter_ttl) =
-            (self.grant(cx.now).is_some(), cx.timing.waiter_ttl(self.ttl));
-        let Phase::Waiting { granted, .. } = &mut self.phase else {
-            return;
-        };
-        *granted = is_granted.then(|| granted.unwrap_or(cx.now));
-        if let Some(since) = granted.filter(|since| since.plus(waiter_ttl) <= cx.now) {
-            self.stand_aside(
-                Aside::Unpolled,
-                EventKind::Unpolled {
-                    granted: cx.now.since(since),
-                },
-            );
-        } else if self.cut_off_at(cx).is_some_and(|at| at <= cx.now) {
+        let granted_at = self.note_grant(cx.now);
+
+        // A waiter must not block the queue if its caller or its nodes have gone silent (C4, R2).
+        let waiter_ttl = cx.timing.waiter_ttl(self.ttl);
+        if let Some(granted_at) = granted_at
+            && granted_at.plus(waiter_ttl) <= cx.now
+        {
+            let granted = cx.now.since(granted_at);
+            self.stand_aside(Aside::Unpolled, EventKind::Unpolled { granted });
+        } else if self.cut_off_at(cx).is_some_and(|time| time <= cx.now) {
             let timeout = cx.timing.timeout(self.ttl);
             self.stand_aside(
                 Aside::CutOff,
@@ -208,112 +256,146 @@ impl Request {
         }
     }
 
+    /// Whether a quorum agrees on the requests ahead of a try, and those leave no room for it (R11).
+    fn is_blocked(&self, cx: Cx<'_>) -> bool {
+        // Votes that were seen during a pause may never count, and their requests may give up (L1).
+        if self.known_as_of() < cx.nodes.paused_until() {
+            return false;
+        }
+
+        let refusals = self.votes.iter().filter_map(|vote| match vote.standing() {
+            Standing::Waiting { in_front, .. } => in_front.as_ref(),
+            _ => None,
+        });
+        let quorum = self.quorum().size();
+        if refusals.clone().count() < quorum {
+            return false;
+        }
+
+        let lists = refusals.flat_map(|in_front| [&*in_front.owners, &*in_front.waiters]);
+        let ahead_on_quorum = scan::on_at_least(quorum, lists);
+        let own = self.listed();
+        scan::weight_with(own, &ahead_on_quorum) > u64::from(own.limit)
+    }
+
     /// Takes the highest proposal as the ticket, once a quorum has made one. Any later request gets
     /// a higher ticket, because its quorum includes a node whose counter has reached ours (F1).
     fn agree(&mut self, cx: Cx<'_>) {
-        let proposals = self.votes.iter().filter_map(|vote| match vote.standing {
-            Standing::Voted {
-                counter: ticket, ..
-            }
-            | Standing::Waiting { ticket, .. } => Some(ticket),
-            _ => None,
-        });
+        let proposals = self.votes.iter().filter_map(Vote::proposal);
         if self.ticket.is_some() || proposals.clone().count() < self.quorum().size() {
             return;
         }
         self.ticket = proposals.max();
+
         // Time spent in the driver's send queues does not count as waiting (L1).
-        let sent = self.votes.iter().filter_map(|vote| Some(vote.last()?.at));
-        self.moved = self.quorum().earliest(sent).unwrap_or(cx.now);
-        if cx.nodes.quorum_grace_end() > Some(cx.now) && !cx.nodes.is_starting(cx.now, cx.timing) {
-            let left = |node| match cx.nodes.grace(node, cx.now)? {
-                Cause::RestartGrace { left } => Some((node, left)),
-                _ => None,
-            };
-            let nodes = Vec::from_iter(cx.nodes.indices().filter_map(left));
-            self.events
-                .extend((!nodes.is_empty()).then_some(EventKind::InGrace { nodes }));
+        let send_times = self
+            .votes
+            .iter()
+            .filter_map(|vote| Some(vote.call().last()?.at));
+        let sent_at = self.quorum().earliest(send_times);
+        self.progress.restart(sent_at.unwrap_or(cx.now));
+
+        self.report_grace(cx);
+    }
+
+    /// Reports the restarted nodes that keep this request from a quorum.
+    fn report_grace(&mut self, cx: Cx<'_>) {
+        // A new client may yet find that the servers are a new deployment, which has no grace.
+        if !cx.nodes.is_paused(cx.now) || cx.nodes.is_starting(cx.now, cx.timing) {
+            return;
+        }
+
+        let mut nodes = Vec::new();
+        for node in cx.nodes.indices() {
+            if let Some(Cause::RestartGrace { left }) = cx.nodes.grace(node, cx.now) {
+                nodes.push((node, left));
+            }
+        }
+        if !nodes.is_empty() {
+            self.events.push(EventKind::InGrace { nodes });
         }
     }
 
     /// Notes how many waiters are ahead: the smallest number that a quorum of the nodes does not
     /// exceed.
     fn move_up(&mut self, now: Time) {
-        let has_to_wait = || !self.is_try && self.votes.iter().any(Vote::is_denied);
-        if self.ticket.is_none() || self.position.is_none() && !has_to_wait() {
+        // A try never has a position, and neither has a request that all nodes grant at once.
+        let has_queued = self.progress.has_queued();
+        let must_queue = !self.is_try && self.votes.iter().any(Vote::is_denied);
+        if self.ticket.is_none() || !(has_queued || must_queue) {
             return;
         }
-        let Some(position) = self
-            .quorum()
-            .earliest(self.votes.iter().filter_map(Vote::ahead))
-        else {
+
+        let positions = self.votes.iter().filter_map(Vote::ahead);
+        let Some(position) = self.quorum().earliest(positions) else {
             return;
         };
-        match self.position.replace(position) {
-            None => self.events.push(EventKind::InQueue { position }),
-            // After an outage, earlier waiters return, and the position may rise first.
-            Some(before) if position != before => self.moved = now,
-            Some(_) => {}
+        self.progress.move_to(position, now);
+        if !has_queued {
+            self.events.push(EventKind::InQueue { position });
         }
     }
 
-    /// Begins, continues or abandons the scan of a request for permits. On a single node, a vote is
-    /// the permit.
-    fn advance_scan(&mut self, cx: Cx<'_>) {
-        let Phase::Waiting { scan, .. } = &self.phase else {
-            return;
+    /// Records whether the waiter's turn has come, and returns since when.
+    fn note_grant(&mut self, now: Time) -> Option<Time> {
+        let is_granted = self.grant(now).is_some();
+        let Phase::Waiting { granted_at, .. } = &mut self.phase else {
+            return None;
         };
-        let has_quorum = self.needs_scan() && self.valid_until(cx.now).is_some();
-        let is_due = |scan: &Scan| self.next_scan(scan, cx).is_some_and(|at| at <= cx.now);
-        let asks = has_quorum && scan.as_deref().is_none_or(is_due);
+
+        if is_granted {
+            granted_at.get_or_insert(now);
+        } else {
+            *granted_at = None;
+        }
+        *granted_at
+    }
+
+    /// Begins, continues or abandons the scan of a request for permits.
+    fn advance_scan(&mut self, cx: Cx<'_>) {
+        if !self.needs_scan() {
+            return;
+        }
+        let has_quorum = self.valid_until(cx.now).is_some();
+        let is_round_due = self.next_scan_round(cx).is_some_and(|due| due <= cx.now);
         let Phase::Waiting { scan, .. } = &mut self.phase else {
             return;
         };
+
+        // What a scan has cleared holds only while the quorum of votes is unbroken (S8).
+        if !has_quorum {
+            *scan = None;
+            return;
+        }
+
         match scan {
-            _ if !has_quorum => *scan = None,
             None => *scan = Some(Box::new(Scan::new(cx.now))),
-            Some(scan) if asks => scan.next_round(cx.now),
-            Some(_) => {}
+            Some(scan) if is_round_due => scan.next_round(cx.now),
+            Some(_) => return,
         }
-        if asks {
-            self.round += 1;
-            self.votes
-                .iter_mut()
-                .for_each(|vote| vote.is_prompted |= vote.failure.is_none());
-        }
+        self.round += 1;
+        self.prompt_working_nodes();
     }
 
-    /// When the next round of a scan is due; `None` if the scan has passed, or a quorum has yet to
-    /// reply.
-    pub(super) fn next_scan(&self, scan: &Scan, cx: Cx<'_>) -> Option<Time> {
-        let answered = self.count(|vote| vote.replied_round == self.round);
-        if answered < self.quorum().size() || scan.has_room(self.listed()) {
+    /// When the next round of the scan is due; `None` if there is no scan, it has passed, or a
+    /// quorum has yet to reply.
+    pub(super) fn next_scan_round(&self, cx: Cx<'_>) -> Option<Time> {
+        let scan = self.scan()?;
+        let quorum = self.quorum().size();
+        let replied = self.count(|vote| vote.call().replied_round() == self.round);
+        if replied < quorum || scan.has_room(self.listed()) {
             return None;
         }
+
         // Nearby nodes may reply without lists. A new round would discard the lists of distant
         // nodes, which are still needed.
-        let is_complete = answered + self.failing(cx) >= self.votes.len();
-        if !is_complete && scan.lists() < self.quorum().size() {
+        let is_complete = replied + self.failures(cx).count() >= self.votes.len();
+        if !is_complete && scan.lists() < quorum {
             return None;
         }
-        Some(
-            scan.next_round_at(is_complete)
-                .min(scan.began.plus(cx.timing.poll(self.ttl))),
-        )
-    }
 
-    /// Whether the nodes agree on the requests ahead of a try, and those leave no room for
-    /// it (R11).
-    fn is_blocked(&self) -> bool {
-        let lists = self.votes.iter().filter_map(|vote| match &vote.standing {
-            Standing::Waiting { in_front, .. } => in_front.as_ref(),
-            _ => None,
-        });
-        let (own, size) = (self.listed(), self.quorum().size());
-        lists.clone().count() >= size && {
-            let in_front = scan::on_at_least(size, lists.flatten().map(|list| &**list));
-            scan::weight_with(own, &in_front) > own.limit.into()
-        }
+        let at_the_latest = scan.round_began_at().plus(cx.timing.poll(self.ttl));
+        Some(scan.next_round_at(is_complete).min(at_the_latest))
     }
 
     /// If too many nodes are failing, when the waiter will have had no reply from a quorum for a
@@ -322,19 +404,36 @@ impl Request {
         if !self.is_cut_off(cx) {
             return None;
         }
-        let heard = self
-            .quorum()
-            .reached(self.votes.iter().map(|vote| vote.replied_at))?;
+
+        let mut silent_since = self.progress.moved_at();
+        let reply_times = self
+            .votes
+            .iter()
+            .filter_map(|vote| vote.call().replied_at());
+        if let Some(replied_at) = self.quorum().reached(reply_times) {
+            silent_since = silent_since.max(replied_at);
+        }
+
         let ahead = self.votes.iter().filter_map(Vote::ahead).min().unwrap_or(0);
-        Some(
-            heard
-                .max(self.moved)
-                .plus(cx.timing.waiter_ttl_behind(self.ttl, ahead)),
-        )
+        Some(silent_since.plus(cx.timing.waiter_ttl_behind(self.ttl, ahead)))
     }
 
     fn stand_aside(&mut self, why: Aside, event: EventKind) {
-        (self.phase, self.hint) = (Phase::Aside(why), None);
+        debug_assert!(self.waits(), "only a waiter stands aside");
+
+        self.phase = Phase::Aside(why);
+        self.hint = None;
         self.events.push(event);
+    }
+
+    /// Returns a waiter that was cut off to the queue, once a quorum has confirmed its releases.
+    fn rejoin_if_reachable(&mut self, cx: Cx<'_>) {
+        let reachable = cx
+            .nodes
+            .indices()
+            .filter(|&node| self.votes[node].is_released() && self.failure(node, cx).is_none());
+        if reachable.count() >= self.quorum().size() {
+            self.phase = Phase::WAITING;
+        }
     }
 }

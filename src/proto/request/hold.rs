@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{CallFailure, Cx, Hold, LeaseState, Phase, Polled, Request, Step, Tally, Verdict};
+use super::{CallFailure, Cx, Hold, LeaseState, Polled, Request, Step, Tally, Verdict};
 use crate::{
     error::{Cause, ErrorKind, LeaseLost},
     proto::{
@@ -15,42 +15,46 @@ use crate::{
 
 impl Request {
     /// Whether a quorum has confirmed the lease in `round` or later. Failed nodes are retried until
-    /// `gives_up`.
-    pub(crate) fn poll_confirm(&self, round: u32, gives_up: Time, cx: Cx<'_>) -> Polled<()> {
+    /// `gives_up_at`.
+    pub(crate) fn poll_confirm(&self, round: u32, gives_up_at: Time, cx: Cx<'_>) -> Polled<()> {
+        if self.ended().is_some() {
+            let why = self.loss().unwrap_or(LeaseLost::Released);
+            return Step::fail(ErrorKind::Lost(why));
+        }
+
+        // The caller must notice the end of the lease even if the driver does not run (S3).
         let lease_end = self.poll_timeout(cx).unwrap_or(Time::NEVER);
-        Step::Ready(match (self.ended(), self.verdict(round, cx)) {
-            (Some(_), _) => Err(ErrorKind::Lost(self.loss().unwrap_or(LeaseLost::Released)).into()),
-            (None, Some(Ok(()))) => Ok(()),
-            (None, Some(Err(_))) if cx.now < gives_up => {
-                return Step::Until(gives_up.min(lease_end));
-            }
-            (None, Some(Err(tally))) => Err(CallFailure::NoQuorum(tally)),
-            (None, None) => return Step::Until(lease_end),
-        })
+        match self.verdict(round, cx) {
+            Some(Ok(())) => Step::Ready(Ok(())),
+            Some(Err(tally)) if gives_up_at <= cx.now => Step::fail(CallFailure::NoQuorum(tally)),
+            Some(Err(_)) => Step::Until(gives_up_at.min(lease_end)),
+            None => Step::Until(lease_end),
+        }
     }
 
     /// Gives the lease to a guard, whose options apply from `now` on. Returns false if the request
     /// is not the holder.
     pub(crate) fn hold(&mut self, hold: Hold, now: Time) -> bool {
-        let Phase::Held(lease) = &mut self.phase else {
+        let Some(lease) = self.lease_mut() else {
             return false;
         };
-        (lease.has_guard, lease.renews) = (true, hold.auto_extend);
-        self.taken_until = now.plus(hold.min_hold);
-        lease.keep_until = lease
-            .keep_until
-            .max(now.plus(lease.ttl))
-            .max(self.taken_until);
-        lease.max_hold_end = hold.max_hold.map(|duration| now.plus(duration));
+
+        lease.has_guard = true;
+        lease.auto_extend = hold.auto_extend;
+        lease.keep_for(lease.ttl.max(hold.min_hold), now);
+        lease.max_hold_end = hold.max_hold.map(|max_hold| now.plus(max_hold));
+
+        self.taken_until = (!hold.min_hold.is_zero()).then(|| now.plus(hold.min_hold));
         true
     }
 
     /// Makes the lease last at least `ttl` from now (R7). Returns the round to pass to
     /// [`poll_confirm`](Self::poll_confirm).
     pub(crate) fn extend(&mut self, ttl: Duration, now: Time) -> u32 {
-        if let Phase::Held(lease) = &mut self.phase {
-            lease.ttl = ttl.max(self.ttl);
-            lease.keep_until = lease.keep_until.max(now.plus(ttl));
+        let own_ttl = self.ttl;
+        if let Some(lease) = self.lease_mut() {
+            lease.ttl = ttl.max(own_ttl);
+            lease.keep_for(ttl, now);
         }
         self.ask_all()
     }
@@ -58,128 +62,145 @@ impl Request {
     /// Makes the votes last for `min_hold`, but unlike [`hold`](Self::hold) lets a release remove
     /// them (S10). Returns the round to pass to [`poll_confirm`](Self::poll_confirm).
     pub(crate) fn prepare_hold(&mut self, min_hold: Duration, now: Time) -> u32 {
-        if let Phase::Held(lease) = &mut self.phase {
-            lease.keep_until = lease.keep_until.max(now.plus(min_hold));
+        if let Some(lease) = self.lease_mut() {
+            lease.keep_for(min_hold, now);
         }
         self.ask_all()
-    }
-
-    /// The session over which a node has confirmed the lease in `round` or later.
-    pub(crate) fn confirmed_over(&self, node: NodeIndex, round: u32, cx: Cx<'_>) -> Option<u64> {
-        let (Phase::Held(lease), vote) = (&self.phase, &self.votes[node]) else {
-            return None;
-        };
-        vote.backed_by()
-            .filter(|_| confirmed_in(vote, lease, cx) >= Some(round))
-    }
-
-    pub(crate) fn set_auto_extend(&mut self, auto_extend: bool) {
-        if let Phase::Held(lease) = &mut self.phase {
-            lease.renews = auto_extend;
-        }
     }
 
     /// Raises the fencing token. Once a quorum has confirmed the returned round, later leases get
     /// higher ones (R8, R9).
     pub(crate) fn raise_token(&mut self, token: u64) -> u32 {
-        if let Phase::Held(lease) = &mut self.phase {
+        if let Some(lease) = self.lease_mut() {
             lease.token = lease.token.max(token);
         }
         self.ask_all()
     }
 
-    /// Queries all nodes again, and returns the new round.
-    pub(crate) fn ask_all(&mut self) -> u32 {
-        self.votes.iter_mut().for_each(Vote::ask_again);
-        self.round = self.round.saturating_add(1);
-        self.round
+    pub(crate) fn set_auto_extend(&mut self, auto_extend: bool) {
+        if let Some(lease) = self.lease_mut() {
+            lease.auto_extend = auto_extend;
+        }
     }
 
     /// Ends a lease whose work may still be running, and leaves its votes to expire. A release
     /// would cut short the validity that the guard reported.
     pub(crate) fn let_expire(&mut self, why: LeaseLost, cx: Cx<'_>) {
-        if matches!(self.phase, Phase::Held(_)) {
-            self.lose(why, cx);
-            let lease = self.votes.iter_mut().filter(|vote| !vote.is_denied());
-            lease.for_each(|vote| vote.expires = Time::ORIGIN);
+        if self.lease().is_none() {
+            return;
+        }
+        self.lose(why, cx);
+
+        // A node that has denied its vote has at most a place, which can go.
+        for vote in &mut self.votes {
+            if !vote.is_denied() {
+                vote.abandon();
+            }
         }
     }
 
     /// How much longer the lease is valid; `None` unless the request is the holder.
     pub(crate) fn validity(&self, now: Time) -> Option<Duration> {
-        let Phase::Held(lease) = &self.phase else {
-            return None;
-        };
+        let lease = self.lease()?;
         Some(self.lease_end(lease, now).since(now))
+    }
+
+    /// When the lease ends unless it is renewed.
+    pub(super) fn lease_end(&self, lease: &LeaseState, now: Time) -> Time {
+        let valid_until = self.valid_until(now).unwrap_or(now);
+        let max_hold_end = lease.max_hold_end.unwrap_or(Time::NEVER);
+        valid_until.min(lease.keep_until).min(max_hold_end)
+    }
+
+    /// The session over which a node has confirmed the lease in `round` or later.
+    pub(crate) fn confirmed_over(&self, node: NodeIndex, round: u32, cx: Cx<'_>) -> Option<u64> {
+        let vote = &self.votes[node];
+        if self.lease()?.confirmed_in(vote, cx)? < round {
+            return None;
+        }
+        vote.backed_by()
+    }
+
+    /// The latest round in which a quorum has confirmed the lease.
+    pub(super) fn confirmed_round(&self, cx: Cx<'_>) -> Option<u32> {
+        let lease = self.lease()?;
+        let rounds = self
+            .votes
+            .iter()
+            .filter_map(|vote| lease.confirmed_in(vote, cx));
+        self.quorum().reached(rounds)
     }
 
     /// Whether a quorum has confirmed the lease in `round` or later; `None` while that is
     /// undecided.
     pub(super) fn verdict(&self, round: u32, cx: Cx<'_>) -> Option<Result<(), Tally>> {
-        let Phase::Held(lease) = &self.phase else {
-            return None;
-        };
-        let tally = self.tally(cx, |node, vote| match self.failure(node, cx) {
-            _ if confirmed_in(vote, lease, cx) >= Some(round) => Verdict::Agrees,
-            Some(error) => Verdict::Fails(error.clone()),
-            None if vote.replied_round < round
-                || self.due(node, cx).is_some_and(|due| due <= cx.now) =>
-            {
-                Verdict::Open
-            }
-            None if vote.is_open() && !matches!(vote.standing, Standing::Waiting { .. }) => {
-                Verdict::Open
-            }
-            None => {
-                let grace = cx.nodes.grace(node, cx.now).filter(|_| !vote.is_denied());
-                Verdict::Fails(grace.unwrap_or(Cause::NoLease))
-            }
-        });
+        let lease = self.lease()?;
+        let tally = self.tally(|node| self.confirmation(lease, node, round, cx));
         if tally.agreed >= self.quorum().size() {
             return Some(Ok(()));
         }
-        // Wait for the last replies even if no quorum is left, since they may show that the lease
-        // is lost.
-        let is_over = self.is_cut_off(cx) || tally.open.is_empty();
-        is_over.then_some(Err(tally))
+
+        // Wait for the last replies even if they cannot make a quorum, since they may show that the
+        // lease is lost.
+        if tally.open.is_empty() || self.is_cut_off(cx) {
+            return Some(Err(tally));
+        }
+        None
     }
 
-    /// The latest round in which a quorum has confirmed the lease.
-    pub(super) fn confirmed(&self, cx: Cx<'_>) -> Option<u32> {
-        let Phase::Held(lease) = &self.phase else {
-            return None;
-        };
-        self.quorum().reached(
-            self.votes
-                .iter()
-                .filter_map(|vote| confirmed_in(vote, lease, cx)),
-        )
-    }
+    /// Whether a node has confirmed the lease in `round` or later, and if not, why.
+    fn confirmation(&self, lease: &LeaseState, node: NodeIndex, round: u32, cx: Cx<'_>) -> Verdict {
+        let vote = &self.votes[node];
+        if lease.confirmed_in(vote, cx) >= Some(round) {
+            return Verdict::Agrees;
+        }
+        if let Some(cause) = self.failure(node, cx) {
+            return Verdict::Fails(cause.clone());
+        }
 
-    pub(super) fn lease_end(&self, lease: &LeaseState, now: Time) -> Time {
-        let until = self.valid_until(now).unwrap_or(now).min(lease.keep_until);
-        lease.max_hold_end.map_or(until, |limit| until.min(limit))
+        // A holder that waits in a node's queue keeps polling it, so such a call promises nothing.
+        let has_replied = vote.call().replied_round() >= round;
+        let is_command_due = self.due(node, cx).is_some_and(|due| due <= cx.now);
+        let is_reply_expected = vote.call().is_open() && !vote.is_waiting();
+        if !has_replied || is_command_due || is_reply_expected {
+            return Verdict::Open;
+        }
+
+        // Either the node lacks the vote, or its vote does not count.
+        match cx.nodes.grace(node, cx.now) {
+            Some(grace) if !vote.is_denied() => Verdict::Fails(grace),
+            _ => Verdict::Fails(Cause::NoLease),
+        }
     }
 }
 
 impl LeaseState {
-    /// The ttl to request for a vote now (R7).
-    pub(super) fn wanted(&self, cx: Cx<'_>) -> Duration {
-        let renewal = if self.renews {
-            self.ttl
-        } else {
-            Duration::ZERO
-        };
-        let wanted = self.keep_until.since(cx.now).max(renewal);
-        let most = self
-            .max_hold_end
-            .map(|limit| cx.timing.ttl_for(limit.since(cx.now)));
-        whole_millis_up(most.map_or(wanted, |most| wanted.min(most)))
+    /// Makes the nodes keep the lease for at least `duration` from `now`.
+    pub(super) fn keep_for(&mut self, duration: Duration, now: Time) {
+        self.keep_until = self.keep_until.max(now.plus(duration));
     }
-}
 
-/// The round in which a node last confirmed a valid vote with a long enough ttl.
-fn confirmed_in(vote: &Vote, lease: &LeaseState, cx: Cx<'_>) -> Option<u32> {
-    let is_whole = matches!(vote.standing, Standing::Voted { ttl, .. } if ttl >= lease.wanted(cx));
-    (is_whole && vote.has_counted && vote.validity(cx.now).is_some()).then_some(vote.replied_round)
+    /// The ttl to request for a vote now (R7).
+    pub(super) fn wanted_ttl(&self, cx: Cx<'_>) -> Duration {
+        let mut ttl = self.keep_until.since(cx.now);
+        if self.auto_extend {
+            ttl = ttl.max(self.ttl);
+        }
+
+        // A longer vote would block the next waiter after `max_hold` has ended the lease.
+        if let Some(max_hold_end) = self.max_hold_end {
+            ttl = ttl.min(cx.timing.ttl_for(max_hold_end.since(cx.now)));
+        }
+
+        whole_millis_up(ttl)
+    }
+
+    /// The round in which a node last confirmed a valid vote with a long enough ttl.
+    fn confirmed_in(&self, vote: &Vote, cx: Cx<'_>) -> Option<u32> {
+        let Standing::Voted { ttl, .. } = *vote.standing() else {
+            return None;
+        };
+        let counts = vote.has_counted() && vote.is_valid(cx.now);
+        (counts && ttl >= self.wanted_ttl(cx)).then_some(vote.call().replied_round())
+    }
 }

@@ -12,13 +12,16 @@
 //! A request does no I/O. As in quinn-proto, events go in through `handle_*` methods, and results
 //! come out of `poll_*` methods:
 //!
-//! | module | used by | methods |
+//! | module | what it decides | entry points |
 //! |---|---|---|
-//! | [`handle`] | the driver | `handle_reply`, `handle_push`, `handle_reconnect`, `handle_return`, `handle_timeout` |
-//! | [`transmit`] | the driver | `poll_transmit`, `poll_timeout` |
-//! | [`acquire`] | a waiting caller | `poll_acquire`, `poll_enqueue`; this is where a waiter gives up |
-//! | [`hold`] | a guard | `extend`, `poll_confirm` |
-//! | [`release`] | both | `end`, `poll_release` |
+//! | [`handle`] | what follows from an event | `handle_reply`, `handle_push`, `handle_timeout` |
+//! | [`schedule`] | when to send a command | `due`, `poll_timeout` |
+//! | [`transmit`] | which command to send | `poll_transmit` |
+//! | [`acquire`] | whether a waiter gets the lock | `poll_acquire`, `poll_enqueue` |
+//! | [`limit`] | when a waiter gives up | `gives_up_at` |
+//! | [`hold`] | whether a holder has its lease | `extend`, `poll_confirm` |
+//! | [`release`] | whether a request is gone | `end`, `poll_release` |
+//! | [`outlook`] | when to wake the caller | `outlook` |
 //!
 //! [`Request::due`] computes the time of each node's next command from the state, so there is no
 //! schedule that could go stale.
@@ -36,15 +39,21 @@
 mod acquire;
 mod handle;
 mod hold;
+mod limit;
+mod outlook;
+mod progress;
 mod release;
+mod schedule;
 mod transmit;
 
 use std::{sync::Arc, time::Duration};
 
+use self::progress::WaitProgress;
 pub(crate) use self::{
-    acquire::{Limit, Wait},
+    limit::{Limit, Wait},
+    outlook::Outlook,
     release::Release,
-    transmit::Purpose,
+    schedule::Purpose,
 };
 use crate::{
     error::{Cause, ErrorKind, LeaseLost},
@@ -53,19 +62,17 @@ use crate::{
         id::{HolderId, Kind},
         message::Listed,
         nodes::Nodes,
-        quorum::{NodeIndex, Quorum},
+        quorum::{NodeIndex, PerNode, Quorum},
         resource::Resource,
         scan::Scan,
         time::Time,
         timing::Timing,
-        vote::{Standing, Validity, Vote},
+        vote::{Validity, Vote},
     },
 };
 
+/// A deadline or a due time that has always passed.
 pub(crate) const AT_ONCE: Time = Time::ORIGIN;
-
-/// The ticket with which a holder queues for a vote that it lacks.
-const REPAIR_TICKET: u64 = 0;
 
 /// The context that the driver passes to a request.
 #[derive(Clone, Copy, Debug)]
@@ -85,56 +92,62 @@ pub(crate) struct Request {
     ttl: Duration,
     /// Whether this is a try, which ends as soon as it is certainly blocked (R11).
     is_try: bool,
+    made_at: Time,
+
     phase: Phase,
+    /// The request's state on each node.
     votes: Box<[Vote]>,
     /// The ticket: the highest number that a quorum proposed (Skeen's total order).
     ticket: Option<u64>,
-    /// Rises whenever all nodes are queried again, to distinguish their new replies from older
-    /// ones.
+    /// Rises whenever all nodes are queried again, to tell their new replies from older ones.
     round: u32,
-    /// The hint that the present commands carry, and when it was taken (R8).
-    hint: Option<(u64, Time)>,
-    /// When the request was made, and when it last moved up in the queue or ended.
-    made: Time,
-    moved: Time,
-    /// When the request last reached its time limit and queried all nodes again. See `stalls_at`.
-    checked: Option<Time>,
-    /// When the request last lost its quorum, and when it was last seen to be without one.
-    outage: Option<(Time, Time)>,
-    /// After an outage, the request takes the lock only by commands that were sent from then on.
-    resumes: Time,
-    /// How many waiters are ahead; `None` if the request has never had to wait.
-    position: Option<u64>,
-    /// Until when the votes stay on the nodes even after a release; see `min_hold`.
-    taken_until: Time,
+    hint: Option<Hint>,
+    progress: WaitProgress,
+    /// With a `min_hold`, until when the votes stay on the nodes even after a release.
+    taken_until: Option<Time>,
+
     /// Whether the key in the way has a value that this crate did not write.
     is_foreign: bool,
     /// Whether a caller watches the position.
     is_followed: bool,
     /// Whether no earlier request of this client is in the same queue.
     is_foremost: bool,
+    /// The events that the driver has yet to take.
     events: Vec<EventKind>,
+}
+
+/// The hint that a request's present commands carry (R8).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Hint {
+    value: u64,
+    taken_at: Time,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Phase {
-    /// The request collects votes, and queues on each node whose vote it lacks. `granted` is when
-    /// its turn came.
+    /// The request collects votes, and queues on each node whose vote it lacks.
     Waiting {
-        granted: Option<Time>,
+        /// When the request's turn came, if its caller has yet to take the lock.
+        granted_at: Option<Time>,
         scan: Option<Box<Scan>>,
     },
     /// The request keeps its ticket but releases everything, so that it blocks nobody.
     Aside(Aside),
-    /// The caller has the guard.
+    /// The caller has the lease.
     Held(Box<LeaseState>),
-    Ended(End),
+    Ended {
+        end: End,
+        at: Time,
+    },
 }
 
-const WAITING: Phase = Phase::Waiting {
-    granted: None,
-    scan: None,
-};
+impl Phase {
+    /// The phase of a request that joins or rejoins the queue.
+    const WAITING: Self = Self::Waiting {
+        granted_at: None,
+        scan: None,
+    };
+}
 
 /// Why a request stands aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -171,7 +184,7 @@ struct LeaseState {
     since: Time,
     /// The ttl that renewals request. The lease period derives from it.
     ttl: Duration,
-    renews: bool,
+    auto_extend: bool,
     /// Whether a guard has the lease. If not, its call is still waiting for other names (R12).
     has_guard: bool,
     /// Until when the nodes must keep the lease if it is not renewed again.
@@ -179,8 +192,8 @@ struct LeaseState {
     /// When `max_hold` ends the lease.
     max_hold_end: Option<Time>,
     /// Set when a vote was deleted: the round that a quorum must confirm before any repair (R7).
-    doubt: Option<u32>,
-    /// The end of the validity after the last renewal.
+    doubted_round: Option<u32>,
+    /// The end of the validity after the last renewal that was reported as an event.
     renewed_until: Time,
 }
 
@@ -192,6 +205,12 @@ pub(crate) enum Step<T> {
 }
 
 pub(crate) type Polled<T> = Step<Result<T, CallFailure>>;
+
+impl<T> Polled<T> {
+    fn fail(failure: impl Into<CallFailure>) -> Self {
+        Self::Ready(Err(failure.into()))
+    }
+}
 
 /// Why a call has failed. Only the driver knows the names of the nodes, which an error needs.
 pub(crate) enum CallFailure {
@@ -211,7 +230,7 @@ pub(crate) struct Tally {
     pub(crate) agreed: usize,
     pub(crate) failures: Vec<(NodeIndex, Cause)>,
     /// The nodes that may still reply.
-    pub(crate) open: Vec<NodeIndex>,
+    pub(crate) open: PerNode<NodeIndex>,
 }
 
 /// One node's part in a [`Tally`].
@@ -219,39 +238,6 @@ enum Verdict {
     Agrees,
     Fails(Cause),
     Open,
-}
-
-/// What a waiting caller can observe of a request. Callers are woken when it changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Outlook {
-    stage: Stage,
-    /// How many nodes are failing, how many refuse for good, and how many a try expects back.
-    failing: usize,
-    refusing: usize,
-    reconnecting: usize,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// `heard` counts the nodes that have replied to a try. `position` is known only to a caller
-    /// that follows it.
-    Waiting {
-        can_take: bool,
-        is_recorded: bool,
-        is_stuck: bool,
-        heard: Option<usize>,
-        position: Option<u64>,
-    },
-    Aside,
-    /// With fewer `valid` votes, the lease may end sooner.
-    Held {
-        has_verdict: bool,
-        confirmed: Option<u32>,
-        valid: usize,
-    },
-    Ended {
-        has_outcome: bool,
-    },
 }
 
 impl Request {
@@ -267,18 +253,14 @@ impl Request {
             id,
             ttl,
             is_try,
-            phase: WAITING,
+            made_at: cx.now,
+            phase: Phase::WAITING,
             votes: cx.nodes.indices().map(|_| Vote::default()).collect(),
             ticket: None,
             round: 0,
             hint: None,
-            made: cx.now,
-            moved: cx.now,
-            checked: None,
-            outage: None,
-            resumes: Time::ORIGIN,
-            position: None,
-            taken_until: Time::ORIGIN,
+            progress: WaitProgress::new(cx.now),
+            taken_until: None,
             is_foreign: false,
             is_followed: false,
             is_foremost: false,
@@ -300,23 +282,23 @@ impl Request {
         self.is_try
     }
 
+    /// How many waiters are ahead.
     pub(crate) fn position(&self) -> u64 {
-        self.position.unwrap_or(0)
+        self.progress.position().unwrap_or(0)
     }
 
     pub(crate) fn ended(&self) -> Option<End> {
         match self.phase {
-            Phase::Ended(end) => Some(end),
+            Phase::Ended { end, .. } => Some(end),
             _ => None,
         }
     }
 
     /// Why the lease was lost, if it was.
     pub(crate) fn loss(&self) -> Option<LeaseLost> {
-        if let End::Lost(why) = self.ended()? {
-            Some(why)
-        } else {
-            None
+        match self.ended()? {
+            End::Lost(why) => Some(why),
+            _ => None,
         }
     }
 
@@ -326,94 +308,63 @@ impl Request {
     }
 
     pub(crate) fn has_guard(&self) -> bool {
-        matches!(&self.phase, Phase::Held(lease) if lease.has_guard)
+        self.lease().is_some_and(|lease| lease.has_guard)
     }
 
+    /// Whether the request's turn has come, and its caller has yet to take the lock.
     pub(crate) fn is_granted(&self) -> bool {
-        matches!(
-            self.phase,
-            Phase::Waiting {
-                granted: Some(_),
-                ..
-            }
-        )
+        match self.phase {
+            Phase::Waiting { granted_at, .. } => granted_at.is_some(),
+            _ => false,
+        }
     }
 
+    /// Whether the request waits behind another one.
     pub(crate) fn is_in_queue(&self) -> bool {
-        self.waits() && !self.is_granted() && self.position.is_some()
+        self.waits() && !self.is_granted() && self.progress.has_queued()
     }
 
     /// Whether the request counts a node's vote.
     pub(crate) fn counts(&self, node: NodeIndex, now: Time) -> bool {
-        self.votes[node].validity(now).is_some()
+        self.votes[node].is_valid(now)
     }
 
     /// Until when the request counts any vote.
     pub(crate) fn counts_until(&self, now: Time) -> Option<Time> {
-        self.valid(now).map(|validity| validity.until).max()
+        self.validities(now).map(|validity| validity.until).max()
     }
 
-    /// Whether the request has nothing left to restore on a node's session `session_id` (R14). A
-    /// waiter that was cut off must first return to the queue, or later waiters would pass it.
+    /// Whether the request has nothing left to restore on a node's session `session_id` (R14).
     pub(crate) fn is_reclaimed(&self, node: NodeIndex, session_id: u64, now: Time) -> bool {
         let vote = &self.votes[node];
-        let (limit, needs_place) = match &self.phase {
-            Phase::Held(lease) => (lease.max_hold_end, false),
-            phase => (
-                None,
-                matches!(phase, Phase::Waiting { .. } | Phase::Aside(Aside::CutOff)),
-            ),
-        };
-        vote.is_restored(session_id, limit.unwrap_or(Time::NEVER), now)
-            || !needs_place && vote.is_void(now)
-            || self.is_newcomer(node, now) && !vote.is_open()
-    }
 
-    /// Whether at most a bare quorum is known to have the lease, so that one more fault could end
-    /// it.
-    pub(crate) fn is_on_bare_quorum(&self, cx: Cx<'_>) -> bool {
-        let stands =
-            |node: &NodeIndex| self.counts(*node, cx.now) && !self.votes[*node].is_denied();
-        let size = self.quorum().size();
-        matches!(self.phase, Phase::Held(_))
-            && self.votes.len() > size
-            && cx.nodes.indices().filter(stands).count() <= size
-    }
-
-    pub(crate) fn outlook(&self, cx: Cx<'_>) -> Outlook {
-        let stage = match self.phase {
-            Phase::Waiting { .. } => Stage::Waiting {
-                can_take: self.fresh_grant(cx).is_some(),
-                is_recorded: self.recorded().is_some(),
-                is_stuck: self.is_stuck(),
-                heard: self
-                    .is_try
-                    .then(|| self.count(|vote| vote.standing != Standing::Unknown)),
-                position: self.position.filter(|_| self.is_followed),
-            },
-            Phase::Aside(_) => Stage::Aside,
-            Phase::Held(_) => Stage::Held {
-                has_verdict: self.round > 0 && self.verdict(self.round, cx).is_some(),
-                confirmed: self.confirmed(cx),
-                valid: self.valid(cx.now).count(),
-            },
-            Phase::Ended(_) => Stage::Ended {
-                has_outcome: self.release_outcome(cx).is_some(),
-            },
-        };
-        let failures = cx.nodes.indices().filter_map(|node| self.failure(node, cx));
-        let refusing = failures.filter(|error| error.is_lasting()).count();
-        let reconnecting = cx
-            .nodes
-            .indices()
-            .filter(|it| self.is_try && self.may_reconnect(*it, cx))
-            .count();
-        Outlook {
-            stage,
-            failing: self.failing(cx),
-            refusing,
-            reconnecting,
+        // No work relies on a vote beyond the lease's `max_hold`.
+        let max_hold_end = self.lease().and_then(|lease| lease.max_hold_end);
+        if vote.is_restored(session_id, max_hold_end.unwrap_or(Time::NEVER), now) {
+            return true;
         }
+
+        // A request without a ticket has no place to lose.
+        if self.is_newcomer(node, now) && !vote.call().is_open() {
+            return true;
+        }
+
+        // A waiter that was cut off must first return to the queue, or later waiters would pass it.
+        let needs_place = matches!(
+            self.phase,
+            Phase::Waiting { .. } | Phase::Aside(Aside::CutOff)
+        );
+        !needs_place && vote.is_void(now)
+    }
+
+    /// Whether the request is the holder, and one more fault could end its lease although there are
+    /// nodes to spare.
+    pub(crate) fn is_on_bare_quorum(&self, now: Time) -> bool {
+        let quorum = self.quorum().size();
+        if self.lease().is_none() || self.votes.len() == quorum {
+            return false;
+        }
+        self.count(|vote| vote.is_valid(now) && !vote.is_denied()) <= quorum
     }
 
     /// Takes the events that have happened since the last call.
@@ -421,83 +372,151 @@ impl Request {
         if self.events.is_empty() {
             return None;
         }
-        let (resource, holder_id) = (self.resource.clone(), self.id.text().clone());
-        let (kind, ticket) = (self.id.kind(), self.position.and(self.ticket));
-        Some((
-            Subject {
-                resource,
-                kind,
-                holder_id,
-                ticket,
+
+        let subject = Subject {
+            resource: self.resource.clone(),
+            kind: self.id.kind(),
+            holder_id: self.id.text().clone(),
+            ticket: if self.progress.has_queued() {
+                self.ticket
+            } else {
+                None
             },
-            std::mem::take(&mut self.events),
-        ))
+        };
+        Some((subject, std::mem::take(&mut self.events)))
     }
 
-    // ---- Counting
+    // ---- The phase
+
+    fn lease(&self) -> Option<&LeaseState> {
+        match &self.phase {
+            Phase::Held(lease) => Some(lease),
+            _ => None,
+        }
+    }
+
+    fn lease_mut(&mut self) -> Option<&mut LeaseState> {
+        match &mut self.phase {
+            Phase::Held(lease) => Some(lease),
+            _ => None,
+        }
+    }
+
+    fn scan(&self) -> Option<&Scan> {
+        match &self.phase {
+            Phase::Waiting { scan, .. } => scan.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Whether a quorum of votes is not enough for the request. On a single node, a vote is the
+    /// permit.
+    fn needs_scan(&self) -> bool {
+        matches!(self.id.kind(), Kind::Permit { .. }) && self.votes.len() > 1
+    }
+
+    /// The request as a node would list it.
+    fn listed(&self) -> Listed {
+        Listed::new(self.id.uuid().as_u128(), self.id.kind())
+    }
+
+    // ---- The votes
 
     fn quorum(&self) -> Quorum {
         Quorum::of(self.votes.len())
     }
 
-    fn count(&self, is: impl Fn(&Vote) -> bool) -> usize {
-        self.votes.iter().filter(|vote| is(vote)).count()
+    fn count(&self, predicate: impl Fn(&Vote) -> bool) -> usize {
+        self.votes.iter().filter(|vote| predicate(vote)).count()
     }
 
-    fn valid(&self, now: Time) -> impl Iterator<Item = Validity> {
+    /// The validities of the votes that are valid at `now`.
+    fn validities(&self, now: Time) -> impl Iterator<Item = Validity> {
         self.votes.iter().filter_map(move |vote| vote.validity(now))
     }
 
     /// Until when a quorum of the votes is valid; `None` if there is no such quorum at `now`.
     fn valid_until(&self, now: Time) -> Option<Time> {
-        self.quorum()
-            .reached(self.valid(now).map(|validity| validity.until))
+        let ends = self.validities(now).map(|validity| validity.until);
+        self.quorum().reached(ends)
     }
 
-    /// When the request got the oldest of its present votes.
-    fn first_vote(&self) -> Option<Time> {
-        let since = |vote: &Vote| match vote.standing {
-            Standing::Voted { since, .. } => Some(since),
-            _ => None,
-        };
-        self.votes.iter().filter_map(since).min()
+    /// The time as of which the request knows the queue on a quorum of the nodes.
+    fn known_as_of(&self) -> Time {
+        let times = self.votes.iter().map(Vote::known_as_of);
+        self.quorum().reached(times).unwrap_or(Time::ORIGIN)
     }
 
-    /// Why a node is currently unusable: it has no connection, a waiter avoids its clock, or the
-    /// last call failed.
+    /// Queries all nodes again, and returns the new round.
+    pub(crate) fn ask_all(&mut self) -> u32 {
+        for vote in &mut self.votes {
+            vote.call_mut().ask_again();
+        }
+        self.round = self.round.saturating_add(1);
+        self.round
+    }
+
+    /// Makes a command due on each node whose last call has not failed. The others keep their
+    /// backoff.
+    fn prompt_working_nodes(&mut self) {
+        for vote in &mut self.votes {
+            if vote.call().failure().is_none() {
+                vote.call_mut().prompt();
+            }
+        }
+    }
+
+    // ---- The nodes
+
+    /// Why a node is unusable: it has no connection, a waiter avoids its clock, or the last call
+    /// failed.
     fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a Cause> {
-        let clock = cx.nodes.clock_error(node).filter(|_| self.waits());
-        cx.nodes
-            .session(node)
-            .err()
-            .or(clock)
-            .or(self.votes[node].failure.as_ref())
+        if let Err(cause) = cx.nodes.session(node) {
+            return Some(cause);
+        }
+
+        // A holder already has its token, so a clock that is ahead can do it no harm (R8).
+        if self.waits()
+            && let Some(cause) = cx.nodes.clock_error(node)
+        {
+            return Some(cause);
+        }
+
+        self.votes[node].call().failure()
     }
 
-    fn failing(&self, cx: Cx<'_>) -> usize {
+    /// The failures of all unusable nodes.
+    fn failures<'a>(&'a self, cx: Cx<'a>) -> impl Iterator<Item = &'a Cause> {
         cx.nodes
             .indices()
-            .filter(|node| self.failure(*node, cx).is_some())
-            .count()
+            .filter_map(move |node| self.failure(node, cx))
     }
 
-    fn tally(&self, cx: Cx<'_>, verdict: impl Fn(NodeIndex, &Vote) -> Verdict) -> Tally {
+    /// Whether so many nodes are failing that no quorum is left.
+    fn is_cut_off(&self, cx: Cx<'_>) -> bool {
+        !self.quorum().possible_without(self.failures(cx).count())
+    }
+
+    /// Whether a node's connection has just closed, and nothing suggests that the next one will
+    /// fail. Servers close idle connections, and a frozen process notices that only with a call.
+    fn may_reconnect(&self, node: NodeIndex, cx: Cx<'_>) -> bool {
+        if cx.nodes.session(node).is_err() {
+            return cx.nodes.is_connecting(node);
+        }
+        let failure = self.votes[node].call().failure();
+        matches!(failure, Some(Cause::Broken | Cause::Down(_)))
+    }
+
+    /// Sums up the `verdict` of each node.
+    fn tally(&self, verdict: impl Fn(NodeIndex) -> Verdict) -> Tally {
         let mut tally = Tally::default();
-        for node in cx.nodes.indices() {
-            match verdict(node, &self.votes[node]) {
+        for node in 0..self.votes.len() {
+            match verdict(node) {
                 Verdict::Agrees => tally.agreed += 1,
-                Verdict::Fails(error) => tally.failures.push((node, error)),
+                Verdict::Fails(cause) => tally.failures.push((node, cause)),
                 Verdict::Open => tally.open.push(node),
             }
         }
         tally
-    }
-
-    fn needs_scan(&self) -> bool {
-        matches!(self.id.kind(), Kind::Permit { .. }) && self.votes.len() > 1
-    }
-
-    fn listed(&self) -> Listed {
-        Listed::new(self.id.uuid().as_u128(), self.id.kind())
     }
 }

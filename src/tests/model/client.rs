@@ -19,7 +19,7 @@ use crate::{
         nodes::{Nodes, SessionInfo, Status},
         request::{Cx, End, Hold, Limit, Request, Step, Wait},
         resource::Resource,
-        time::Time,
+        time::{ServerTime, Time},
         timing::{Timing, as_millis},
     },
 };
@@ -47,7 +47,7 @@ pub(super) struct Channel {
     /// The open call, and when the client stops waiting for it.
     pub(super) open: Option<(Open, Time)>,
     /// The expiry of the last command.
-    pub(super) expiry: u64,
+    pub(super) expiry: Option<ServerTime>,
     /// The pushes in flight. They arrive in any order, before or after the reply.
     pub(super) pushes: Vec<Push>,
 }
@@ -79,7 +79,7 @@ impl Client {
             session_id: 0,
             fault: None,
             open: None,
-            expiry: 0,
+            expiry: None,
             pushes: Vec::new(),
         };
         let channels = vec![channel; servers];
@@ -204,7 +204,7 @@ impl Client {
             let clock = self.nodes.session(node).expect("a connection").clock;
             let deadline =
                 clock.at(now, TIMING.clock_drift_factor) / 1000 + as_millis(command.timeout);
-            channel.expiry = command.expiry;
+            channel.expiry = Some(command.expiry);
             channel.open = Some((Open::Sent(Call { command, deadline }), until));
         }
         request.poll_events();

@@ -217,7 +217,7 @@ impl World {
                 channel
                     .pushes
                     .iter()
-                    .any(|push| push.expiry > 0 && push.expiry != channel.expiry)
+                    .any(|push| push.expiry.is_some() && push.expiry != channel.expiry)
             }),
             Sight::OvertakingPush => any_channel(&|_, client, node| {
                 let channel = &client.channels[node];

@@ -142,7 +142,7 @@ impl World {
                 if matches!(action, Action::Push(..)) {
                     channel.pushes.remove(nth);
                 }
-                if self.scenario.lie == Lie::RestampsPushes && push.expiry > 0 {
+                if self.scenario.lie == Lie::RestampsPushes && push.expiry.is_some() {
                     push.expiry = channel.expiry;
                 }
                 self.clients[me].with(now, |request, cx| {

@@ -247,8 +247,10 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                 }
                 _ => {
                     let command = pair.real.command(&words.join(" "));
-                    let (ttl, expiry) =
-                        (Duration::from_millis(minutes()), command.expiry + minutes());
+                    let (ttl, expiry) = (
+                        Duration::from_millis(minutes()),
+                        command.expiry.plus(Duration::from_millis(minutes())),
+                    );
                     let ttl = if words[0] == "release" && rng.below(4) > 0 {
                         command.ttl
                     } else {

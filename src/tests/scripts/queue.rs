@@ -185,7 +185,10 @@ fn l2_a_push_carries_the_last_expiry_and_the_counter() {
     else {
         panic!("no push")
     };
-    assert_eq!((request, expiry), (keep_alive.id.uuid(), keep_alive.expiry));
+    assert_eq!(
+        (request, expiry),
+        (keep_alive.id.uuid(), Some(keep_alive.expiry))
+    );
     assert!(keep_alive.ticket < Some(pushed) && pushed <= counter);
 }
 

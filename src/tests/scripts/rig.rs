@@ -16,6 +16,7 @@ use crate::{
     proto::{
         message::{Command, Op, Reply},
         nodes::SessionInfo,
+        time::ServerTime,
         timing::as_millis,
     },
     runtime::Clock,
@@ -115,7 +116,7 @@ impl Rig {
             floor: 0,
             hint: 0,
             ttl,
-            expiry,
+            expiry: ServerTime::from_millis(expiry),
             since,
             timeout,
         };

@@ -29,6 +29,7 @@ use crate::{
         id::{ClientId, HolderId, Kind, uuid_of},
         message::{Command, Op, Push, Reply},
         resource::Resource,
+        time::ServerTime,
     },
 };
 
@@ -149,10 +150,12 @@ impl Subject {
             ttl: Duration::from_millis(
                 option("ttl=").map_or(if op == Op::Release { 0 } else { TTL * MINUTE }, millis),
             ),
-            expiry: (now + place).next_multiple_of(4)
-                + u64::from(!words.contains(&"polls"))
-                + 2 * u64::from(words.contains(&"far")),
-            since: option("since=").map(|ago| now - millis(ago)),
+            expiry: ServerTime::from_millis(
+                (now + place).next_multiple_of(4)
+                    + u64::from(!words.contains(&"polls"))
+                    + 2 * u64::from(words.contains(&"far")),
+            ),
+            since: option("since=").map(|ago| ServerTime::from_millis(now - millis(ago))),
             timeout: Duration::ZERO,
         }
     }
@@ -198,8 +201,10 @@ impl Subject {
             _ => self.commands(step),
         };
         let mut result = show_answer(&answer.expect("an answer"));
-        let (prompts, votes): (Vec<_>, _) =
-            self.pushes().into_iter().partition(|it| it.expiry == 0);
+        let (prompts, votes): (Vec<_>, _) = self
+            .pushes()
+            .into_iter()
+            .partition(|it| it.expiry.is_none());
         for (word, pushes) in [("push", votes), ("prompt", prompts)] {
             if !pushes.is_empty() {
                 let names = pushes.iter().map(|push| name_of(push.request));

@@ -1,0 +1,311 @@
+//! When a request sends its next command to each node, and when it must be woken.
+
+use std::time::Duration;
+
+use super::{AT_ONCE, Aside, Cx, LeaseState, Phase, Request};
+use crate::proto::{
+    message::Op,
+    quorum::NodeIndex,
+    time::Time,
+    timing::{FRONT, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, coalesce, doubling},
+    vote::{Sent, Standing, Vote},
+};
+
+/// The ticket with which a holder queues for a vote that it lacks. It comes before all others.
+const REPAIR_TICKET: u64 = 0;
+
+/// The purpose of the next command to a node, which decides how soon it is sent. The times say when
+/// the lease or the place would end without the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Purpose {
+    Renewal(Time),
+    KeepAlive(Time),
+    Release,
+    FirstRound,
+}
+
+impl Request {
+    /// When [`handle_timeout`](Self::handle_timeout) must run next, whatever the nodes do.
+    pub(crate) fn poll_timeout(&self, cx: Cx<'_>) -> Option<Time> {
+        match &self.phase {
+            Phase::Waiting { granted_at, .. } => {
+                let unpolled_at = granted_at.map(|time| time.plus(cx.timing.waiter_ttl(self.ttl)));
+                let timers = [unpolled_at, self.next_scan_round(cx), self.cut_off_at(cx)];
+                timers.into_iter().flatten().min()
+            }
+            Phase::Held(lease) => Some(self.lease_end(lease, cx.now)),
+            Phase::Aside(_) => None,
+            Phase::Ended { .. } => self.remains_until().filter(|until| *until > cx.now),
+        }
+    }
+
+    /// What the next command to a node is for.
+    pub(crate) fn purpose(&self, node: NodeIndex, cx: Cx<'_>) -> Purpose {
+        match self.phase {
+            Phase::Held(_) => Purpose::Renewal(self.valid_until(cx.now).unwrap_or(AT_ONCE)),
+            Phase::Aside(_) | Phase::Ended { .. } => Purpose::Release,
+            Phase::Waiting { .. } => match self.votes[node].call().last() {
+                Some(last) if self.ticket.is_some() => {
+                    Purpose::KeepAlive(last.at.plus(self.shorter_waiter_ttl(last, node, cx)))
+                }
+                _ => Purpose::FirstRound,
+            },
+        }
+    }
+
+    /// When to send the next command to a node; `None` if nothing is to be sent, or nothing can be.
+    pub(crate) fn due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+        let call = self.votes[node].call();
+        let mut earliest = call.free_from()?;
+        cx.nodes.session(node).ok()?;
+        if self.is_newcomer(node, cx.now) {
+            earliest = earliest.max(cx.nodes.tickets_from(node));
+        }
+
+        // A prompt or a failure changes when a command is sent, but not whether one is needed.
+        let routine = self.routine_due(node, cx)?;
+        if call.is_prompted() {
+            return Some(earliest);
+        }
+        let due = self.retry_due(node, cx).unwrap_or(routine);
+        Some(due.max(earliest))
+    }
+
+    /// Whether the request waits for a ticket, and has no vote to keep on a node. A new primary's
+    /// clock may be behind, so it must not give out tickets before the old ones are back (F1, R14).
+    pub(super) fn is_newcomer(&self, node: NodeIndex, now: Time) -> bool {
+        let needs_ticket = self.ticket.is_none() && !self.is_try;
+        matches!(self.phase, Phase::Waiting { .. }) && needs_ticket && !self.counts(node, now)
+    }
+
+    /// When a node that works needs its next command; `None` if it needs none.
+    fn routine_due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+        let vote = &self.votes[node];
+        match &self.phase {
+            Phase::Waiting { .. } => self.waiter_due(node, cx),
+            Phase::Held(lease) => self.holder_due(lease, node, cx),
+            // These releases also detect when the nodes reply again (R2).
+            Phase::Aside(Aside::CutOff) if !vote.is_released() => Some(AT_ONCE),
+            Phase::Aside(_) | Phase::Ended { .. } => vote.may_remain(cx.now).then_some(AT_ONCE),
+        }
+    }
+
+    /// When to repeat the last command to a node; `None` if it has not failed.
+    fn retry_due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+        let call = self.votes[node].call();
+        call.failure()?;
+        let last = call.last()?;
+
+        // A failure delays a repeat, but not the switch to a release or back from one.
+        let was_release = last.op == Op::Release;
+        let is_release = self.op(node) == Op::Release;
+        if was_release != is_release {
+            return None;
+        }
+
+        // Nobody may be waiting for an ended request, so its retries back off exponentially.
+        let mut delay = cx.timing.retry(self.waiter_ttl_on(node, cx));
+        if let Phase::Ended { at: ended_at, .. } = self.phase {
+            let backoff = last.at.since(ended_at).min(LONGEST_RETRY);
+            delay = delay.max(backoff);
+        }
+        Some(last.at.plus(delay))
+    }
+
+    /// When a waiter sends its next command to a node; `None` if it avoids the node.
+    fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+        if cx.nodes.clock_error(node).is_some() {
+            return None;
+        }
+        let vote = &self.votes[node];
+        let Some(last) = vote.call().last() else {
+            return Some(AT_ONCE);
+        };
+
+        let query_at = match *vote.standing() {
+            Standing::Waiting { ticket, ahead, .. } => {
+                // The node must store the agreed ticket, and a refused try needs a place after all.
+                let is_recorded = self
+                    .ticket
+                    .is_none_or(|own| own == ticket && ahead.is_some());
+                if is_recorded {
+                    self.due_while_queued(vote, last, cx)
+                } else {
+                    AT_ONCE
+                }
+            }
+            Standing::Voted { counter, since, .. } => {
+                // A counter that is behind must learn the ticket or the token (R9).
+                let is_behind = counter < self.floor(cx.now);
+                if is_behind {
+                    AT_ONCE
+                } else {
+                    self.due_while_voted(node, since, last, cx)
+                }
+            }
+            _ => AT_ONCE,
+        };
+
+        let interval = cx
+            .timing
+            .keep_alive(self.shorter_waiter_ttl(last, node, cx));
+        let mut due = query_at.min(coalesce(last.at, interval));
+
+        // After an outage, the waiter needs a reply to a command that is sent from then on (F2).
+        if let Some(resumes_at) = self.progress.resumes_at()
+            && last.at < resumes_at
+        {
+            due = due.min(resumes_at);
+        }
+        Some(due)
+    }
+
+    /// When a waiter queries a node in whose queue it stands, apart from its keep-alives.
+    fn due_while_queued(&self, vote: &Vote, last: &Sent, cx: Cx<'_>) -> Time {
+        // A try is undecided only while the nodes disagree, which is soon over (R11).
+        if self.is_try {
+            return doubling(self.progress.moved_at(), last.at);
+        }
+
+        // A push may be lost, so a waiter polls when its turn may have come.
+        let interval = self.poll_interval(last, cx);
+        let is_first = self.progress.position() == Some(0);
+        let poll_at = if let Some(voted_at) = self.first_vote() {
+            // Let the other nodes' pushes arrive, because a new command would make them stale (R3).
+            voted_at.max(last.at).plus(interval)
+        } else if is_first || self.is_followed || !cx.nodes.pushes() {
+            coalesce(last.at, interval)
+        } else {
+            Time::NEVER
+        };
+
+        poll_at.min(self.when_unblocked(vote))
+    }
+
+    /// When a waiter queries a node whose vote it has had since `voted_at`, apart from its
+    /// keep-alives.
+    fn due_while_voted(&self, node: NodeIndex, voted_at: Time, last: &Sent, cx: Cx<'_>) -> Time {
+        let counts_at = self.when_counted(node, cx);
+        if !self.may_be_split(cx) {
+            return counts_at;
+        }
+
+        // The other votes may have gone to an earlier waiter, and this node's reply would show
+        // that (L3).
+        let backoff_end = doubling(voted_at, last.at);
+        let poll_at = voted_at.max(last.at).plus(self.poll_interval(last, cx));
+        backoff_end.min(poll_at).min(counts_at)
+    }
+
+    /// How long after its `last` command a waiter polls.
+    fn poll_interval(&self, last: &Sent, cx: Cx<'_>) -> Duration {
+        if cx.nodes.pushes() {
+            return cx.timing.poll(self.ttl);
+        }
+        let stalled_for = last.at.since(self.progress.moved_at());
+        cx.timing
+            .poll_without_pushes(self.ttl, self.position(), stalled_for)
+    }
+
+    /// When a holder sends its next command to a node; `None` if it has nothing to send (R7).
+    fn holder_due(&self, lease: &LeaseState, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+        let vote = &self.votes[node];
+        let call = vote.call();
+
+        let wanted_ttl = lease.wanted_ttl(cx);
+        if wanted_ttl < LEAST_INTERVAL {
+            return None;
+        }
+
+        // A node that has denied the vote gets no repair until the others have settled the doubt.
+        if let Some(round) = lease.doubted_round
+            && vote.is_denied()
+            && call.replied_round() >= round
+            && !call.is_prompted()
+        {
+            return None;
+        }
+
+        let Some(last) = call.last() else {
+            return Some(AT_ONCE);
+        };
+        Some(match *vote.standing() {
+            Standing::Voted { ttl, .. } if ttl >= wanted_ttl => {
+                let renew_at = coalesce(last.at, cx.timing.refresh(lease.ttl));
+                renew_at.min(self.when_counted(node, cx))
+            }
+            // The holder has asked for a repair, and waits for another request's vote to go.
+            Standing::Waiting {
+                ticket: REPAIR_TICKET,
+                ..
+            } => {
+                let poll_at = coalesce(last.at, cx.timing.poll(self.ttl));
+                poll_at.min(self.when_unblocked(vote))
+            }
+            // The holder still has its place from when it waited, so a push is probably on its way.
+            Standing::Waiting { ahead: Some(_), .. } => lease.since.plus(PUSH_WAIT),
+            // The vote is too short, or missing.
+            _ => AT_ONCE,
+        })
+    }
+
+    /// When to query a node because whatever blocks the request expires. An expiry runs no script,
+    /// so it sends no push (L2, F3).
+    fn when_unblocked(&self, vote: &Vote) -> Time {
+        let Standing::Waiting {
+            blocked_until,
+            ahead,
+            ..
+        } = *vote.standing()
+        else {
+            return Time::NEVER;
+        };
+
+        // Behind the front, only each client's foremost waiter does this, in case all those ahead
+        // of it are dead (R13).
+        let is_far = ahead.is_some_and(|ahead| ahead >= FRONT);
+        if is_far && !self.is_foremost {
+            return Time::NEVER;
+        }
+
+        let replied_at = vote.call().replied_at().unwrap_or(Time::ORIGIN);
+        blocked_until
+            .plus(PAUSE)
+            .max(replied_at.plus(LEAST_INTERVAL))
+    }
+
+    /// When to query a node again because its last report of a vote did not count (R6, R14).
+    fn when_counted(&self, node: NodeIndex, cx: Cx<'_>) -> Time {
+        let vote = &self.votes[node];
+        if !vote.is_valid(cx.now) {
+            cx.nodes.grace_end(node)
+        } else if !vote.has_counted() {
+            cx.nodes.renews_from(node)
+        } else {
+            Time::NEVER
+        }
+    }
+
+    /// Whether the request lacks a quorum, and not just because replies are still on their way.
+    fn may_be_split(&self, cx: Cx<'_>) -> bool {
+        if self.valid_until(cx.now).is_some() {
+            return false;
+        }
+        self.votes.iter().any(Vote::is_denied) || self.failures(cx).next().is_some()
+    }
+
+    /// When the request got the oldest of its present votes.
+    fn first_vote(&self) -> Option<Time> {
+        let times = self.votes.iter().filter_map(|vote| match *vote.standing() {
+            Standing::Voted { since, .. } => Some(since),
+            _ => None,
+        });
+        times.min()
+    }
+
+    /// The waiter ttl that times the next keep-alive. It shrinks if the waiter has moved up since
+    /// its `last` command.
+    fn shorter_waiter_ttl(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
+        last.waiter_ttl.min(self.waiter_ttl_on(node, cx))
+    }
+}
