@@ -6,14 +6,14 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures::future::join_all;
+use futures::future::{JoinAll, join_all};
 use tokio::runtime::Handle;
 
+use super::{state::Admits, table::Table, task::Driver};
 use crate::{
-    driver::{Admits, Driver, Table},
     error::{ErrorKind, StillHeld},
     health::Health,
-    proto::id::digest,
+    proto::{id::digest, time::Time},
 };
 
 /// What all handles of one client share.
@@ -46,15 +46,17 @@ impl Client {
     }
 
     pub(crate) fn health(&self) -> Health {
-        let shut_down = self.table.is_shut_down().then_some(ErrorKind::ShutDown);
-        let closed = shut_down.or(self
-            .tables()
-            .any(Table::is_stopped)
-            .then_some(ErrorKind::Stopped));
-        let nodes = self.tables().flat_map(Table::health).collect();
+        let closed = if self.table.is_shut_down() {
+            Some(ErrorKind::ShutDown)
+        } else if self.tables().any(Table::is_stopped) {
+            Some(ErrorKind::Stopped)
+        } else {
+            None
+        };
+
         Health {
             closed,
-            nodes,
+            nodes: self.tables().flat_map(Table::health).collect(),
             nodes_per_partition: self.table.nodes.len(),
         }
     }
@@ -62,62 +64,75 @@ impl Client {
     /// Ends the waiting requests and refuses new ones, except those of running work. Then waits
     /// until every request is released. If `limit` passes first, stops renewing the leases.
     pub(crate) async fn shut_down(&self, limit: Duration) -> Result<(), StillHeld> {
-        let (clock, timing) = (self.table.clock, &self.table.settings.timing);
+        let clock = self.table.clock;
         let limit = clock.now().plus(limit);
-        self.admit(Admits::Nested);
-        // Work under a lease in one partition may take a lock in another, which had already
-        // finished.
-        while let Some(table) = self
-            .tables()
-            .find(|table| clock.now() < limit && table.has_guards())
-        {
-            table.finish_work(limit).await;
-        }
+
+        self.restrict(Admits::Nested);
+        self.finish_work(limit).await;
+
+        // No work is left that could need another lock.
         if clock.now() < limit {
-            // No work is left that could need another lock.
-            self.admit(Admits::None);
-            join_all(
-                self.tables()
-                    .map(|table| table.drain(limit))
-                    .collect::<Vec<_>>(),
-            )
-            .await;
+            self.restrict(Admits::None);
+            self.on_all(|table| table.drain(limit)).await;
         }
-        let names: BTreeSet<String> = self.tables().flat_map(Table::unreleased).collect();
-        self.admit(Admits::None);
+
+        // The names must be read before their leases are left to expire.
+        let unreleased: BTreeSet<String> = self.tables().flat_map(Table::unreleased).collect();
+        self.restrict(Admits::None);
+
         // Votes left on a minority of the nodes block nobody, but would make the next lease start
         // on a bare quorum.
-        let linger = limit.min(clock.now().plus(timing.linger()));
-        join_all(
-            self.tables()
-                .map(|table| table.finish(linger))
-                .collect::<Vec<_>>(),
-        )
-        .await;
+        let linger_until = clock.now().plus(self.table.settings.timing.linger());
+        self.on_all(|table| table.finish(linger_until.min(limit)))
+            .await;
+
+        // The next failover need not wait for a client that has left.
         tokio::select! {
             biased;
-            _ = join_all(self.tables().map(Table::leave).collect::<Vec<_>>()) => {}
+            _ = self.on_all(Table::leave) => {}
             () = clock.sleep_until(limit) => {}
         }
-        if names.is_empty() {
-            Ok(())
-        } else {
-            Err(StillHeld {
-                names: Vec::from_iter(names),
-            })
+
+        if unreleased.is_empty() {
+            return Ok(());
+        }
+        Err(StillHeld {
+            names: unreleased.into_iter().collect(),
+        })
+    }
+
+    fn restrict(&self, admits: Admits) {
+        for table in self.tables() {
+            table.restrict(admits);
         }
     }
 
-    fn admit(&self, admits: Admits) {
-        self.tables().for_each(|table| table.admit(admits));
+    /// Waits until no partition has a guard, or until `limit`.
+    async fn finish_work(&self, limit: Time) {
+        // Work under a lease in one partition may take a lock in another that had already
+        // finished, so each turn looks at all of them again.
+        while self.table.clock.now() < limit {
+            let Some(table) = self.tables().find(|table| table.has_guards()) else {
+                return;
+            };
+            table.finish_work(limit).await;
+        }
+    }
+
+    /// Runs a step in all partitions at once.
+    fn on_all<'a, F: Future>(&'a self, step: impl Fn(&'a Table) -> F) -> JoinAll<F> {
+        join_all(self.tables().map(step))
     }
 }
 
-/// The partition of `name` among `partitions`. Multiplying by the golden ratio spreads names that
-/// differ only in their last digit (Knuth's multiplicative hashing).
+/// The partition of `name` among `partitions`.
 fn partition_of(name: &str, partitions: usize) -> usize {
-    let hash = digest(name).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    ((hash * partitions as u64) >> 32) as usize
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+
+    // Knuth's multiplicative hashing spreads names that differ only in their last digit. The result
+    // is a fraction with 32 bits, which is then scaled to the number of partitions.
+    let fraction = digest(name).wrapping_mul(GOLDEN_RATIO) >> 32;
+    ((fraction * partitions as u64) >> 32) as usize
 }
 
 #[cfg(test)]

@@ -61,18 +61,36 @@ struct Backlog {
     /// The ended requests whose release waits for an open call. A later request must not overtake
     /// them (R1).
     releasing: BTreeSet<Key>,
+    /// Whether the name is among the `turns`.
     has_turn: bool,
 }
 
 impl Backlog {
+    /// Whether the first command that is due may be sent.
     fn can_send(&self) -> bool {
-        self.due.first().is_some_and(|(purpose, key)| {
-            *purpose == Purpose::Release || self.releasing.first().is_none_or(|first| key <= first)
-        })
+        let Some((purpose, key)) = self.due.first() else {
+            return false;
+        };
+        let would_overtake = self.releasing.first().is_some_and(|ended| ended < key);
+        *purpose == Purpose::Release || !would_overtake
+    }
+
+    fn is_empty(&self) -> bool {
+        self.due.is_empty() && self.releasing.is_empty()
+    }
+
+    /// Ends the name's turn, and takes its next command if that may be sent.
+    fn take_turn(&mut self) -> Option<(Purpose, Key)> {
+        self.has_turn = false;
+        if !self.can_send() {
+            return None;
+        }
+        self.due.pop_first()
     }
 }
 
 impl Queues {
+    /// Notes that the request `key` has a command to send.
     pub(super) fn push(&mut self, resource: &Arc<Resource>, purpose: Purpose, key: Key) {
         match purpose {
             Purpose::Renewal(_) => self.renewals.insert((purpose, key)),
@@ -85,9 +103,12 @@ impl Queues {
 
     /// Notes whether the release of the request `key` waits for an open call.
     pub(super) fn set_releasing(&mut self, resource: &Arc<Resource>, key: Key, waits: bool) {
-        self.change(resource, |backlog| match waits {
-            true => backlog.releasing.insert(key),
-            false => backlog.releasing.remove(&key),
+        self.change(resource, |backlog| {
+            if waits {
+                backlog.releasing.insert(key);
+            } else {
+                backlog.releasing.remove(&key);
+            }
         });
     }
 
@@ -99,31 +120,40 @@ impl Queues {
             Lane::KeepAlives => self.keep_alives.is_empty(),
         };
         if is_empty {
-            0
-        } else {
-            lane.capacity() - self.in_flight[lane as usize]
+            return 0;
         }
+        lane.capacity() - self.in_flight[lane as usize]
     }
 
+    /// Takes the request that is to send next in `lane`.
     pub(super) fn pop(&mut self, lane: Lane) -> Option<(Purpose, Key)> {
         match lane {
             Lane::Renewals => self.renewals.pop_first(),
+            Lane::Requests => self.pop_in_turn(),
             Lane::KeepAlives => self.keep_alives.pop_first(),
-            Lane::Requests => loop {
-                let resource = self.turns.pop_front()?;
-                let next = self.change(&resource, |backlog| {
-                    backlog.has_turn = false;
-                    backlog.can_send().then(|| backlog.due.pop_first())?
-                });
-                if next.is_some() {
-                    return next;
-                }
-            },
         }
     }
 
-    pub(super) fn in_flight(&mut self, lane: Lane) -> &mut usize {
-        &mut self.in_flight[lane as usize]
+    /// Takes a release or a new request of the name whose turn it is.
+    fn pop_in_turn(&mut self) -> Option<(Purpose, Key)> {
+        // A name may have become unable to send since it got its turn.
+        loop {
+            let resource = self.turns.pop_front()?;
+            if let Some(next) = self.change(&resource, Backlog::take_turn) {
+                return Some(next);
+            }
+        }
+    }
+
+    /// Counts a command of `lane` as in flight.
+    pub(super) fn on_sent(&mut self, lane: Lane) {
+        self.in_flight[lane as usize] += 1;
+        debug_assert!(self.in_flight[lane as usize] <= lane.capacity());
+    }
+
+    /// Counts `commands` of `lane` as no longer in flight.
+    pub(super) fn on_answered(&mut self, lane: Lane, commands: usize) {
+        self.in_flight[lane as usize] -= commands;
     }
 
     pub(super) fn total_in_flight(&self) -> usize {
@@ -134,13 +164,19 @@ impl Queues {
     /// has nothing left.
     fn change<T>(&mut self, resource: &Arc<Resource>, change: impl FnOnce(&mut Backlog) -> T) -> T {
         let backlog = self.backlogs.entry(resource.clone()).or_default();
-        let changed = change(backlog);
-        if backlog.can_send() && !std::mem::replace(&mut backlog.has_turn, true) {
+        let output = change(backlog);
+
+        // A name that has a turn keeps it, and is looked at again when the turn comes.
+        if backlog.has_turn {
+            return output;
+        }
+        if backlog.can_send() {
+            backlog.has_turn = true;
             self.turns.push_back(resource.clone());
-        } else if backlog.due.is_empty() && backlog.releasing.is_empty() && !backlog.has_turn {
+        } else if backlog.is_empty() {
             self.backlogs.remove(resource);
         }
-        changed
+        output
     }
 }
 
@@ -168,7 +204,10 @@ mod tests {
         queues.push(&name("a"), Purpose::KeepAlive(at(1)), 1);
         queues.push(&name("a"), Purpose::Renewal(at(9000)), 2);
         queues.push(&name("b"), Purpose::Renewal(at(700)), 3);
-        *queues.in_flight(Lane::KeepAlives) = Lane::KeepAlives.capacity();
+        for _ in 0..Lane::KeepAlives.capacity() {
+            queues.on_sent(Lane::KeepAlives);
+        }
+
         assert_eq!(
             Lane::ALL.map(|lane| queues.room(lane) > 0),
             [true, false, false]
@@ -179,7 +218,9 @@ mod tests {
     #[test]
     fn l1_names_take_turns_and_releases_go_before_new_requests() {
         let mut queues = Queues::default();
-        (2..5).for_each(|key| queues.push(&name("crowded"), Purpose::FirstRound, key));
+        for key in 2..5 {
+            queues.push(&name("crowded"), Purpose::FirstRound, key);
+        }
         queues.push(&name("crowded"), Purpose::Release, 1);
         queues.push(&name("other"), Purpose::FirstRound, 5);
         assert_eq!(drain(&mut queues, Lane::Requests), [1, 5, 2, 3, 4]);

@@ -55,25 +55,44 @@ pub(crate) struct Limits {
     unanswered: RateLimit,
 }
 
-/// Changes to the number of waiters and of holders on a bare quorum, by [`mode`].
-pub(crate) type Gauges = [[i32; 2]; MODES.len()];
+/// Changes to the gauges, for each of the [`MODES`]. Several clients share each gauge, so these are
+/// differences instead of totals.
+#[derive(Debug, Default)]
+pub(crate) struct Gauges {
+    waiters: [i32; MODES.len()],
+    on_bare_quorum: [i32; MODES.len()],
+}
+
+impl Gauges {
+    /// Notes that a request has entered a queue, or left it.
+    pub(crate) fn set_waiting(&mut self, kind: Kind, is_waiting: bool) {
+        self.waiters[mode(kind)] += if is_waiting { 1 } else { -1 };
+    }
+
+    /// Notes that a lease has fallen to a bare quorum, or is no longer on one.
+    pub(crate) fn set_on_bare_quorum(&mut self, kind: Kind, is_bare: bool) {
+        self.on_bare_quorum[mode(kind)] += if is_bare { 1 } else { -1 };
+    }
+
+    /// Passes the changes to the recorder.
+    pub(crate) fn record(&self) {
+        for (index, mode) in MODES.into_iter().enumerate() {
+            if self.waiters[index] != 0 {
+                Meter::Mode(mode).change(meter::WAITERS, self.waiters[index]);
+            }
+            if self.on_bare_quorum[index] != 0 {
+                Meter::Mode(mode).change(meter::BARE, self.on_bare_quorum[index]);
+            }
+        }
+    }
+}
 
 /// The index of a kind of request in [`MODES`].
-pub(crate) fn mode(kind: Kind) -> usize {
+fn mode(kind: Kind) -> usize {
     match kind {
         Kind::Exclusive => 0,
         Kind::Shared => 1,
         Kind::Permit { .. } => 2,
-    }
-}
-
-pub(crate) fn change(gauges: Gauges) {
-    for (mode, changes) in MODES.into_iter().zip(gauges) {
-        let changed = [meter::WAITERS, meter::BARE]
-            .into_iter()
-            .zip(changes)
-            .filter(|it| it.1 != 0);
-        changed.for_each(|(gauge, by)| Meter::Mode(mode).change(gauge, by));
     }
 }
 

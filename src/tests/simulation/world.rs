@@ -266,7 +266,7 @@ impl Sim {
                 continue;
             }
             let lacks = world.history.own[client].lacks;
-            redlock.client.table.for_each(|request, cx| {
+            redlock.client.table.visit(|request, cx| {
                 let (resource, kind) = (place_of(request.resource().name()), request.id().kind());
                 let nodes = (0..world.servers.len()).filter(|node| Some(*node) != lacks);
                 let nodes = nodes

@@ -75,7 +75,7 @@ impl Clients {
 fn valid_votes(client: &Client) -> Vec<Vote> {
     let mut votes = Vec::new();
     for table in client.tables() {
-        table.for_each(|request, cx| {
+        table.visit(|request, cx| {
             for node in cx
                 .nodes
                 .indices()
