@@ -11,55 +11,68 @@
 //! All state is in the [`Acquisition`], so a future that works on it can be dropped and recreated
 //! (C2). Dropping the acquisition gives up its places and leases (C5).
 
-use std::{
-    collections::VecDeque,
-    future::poll_fn,
-    pin::pin,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, TryFutureExt,
     future::{BoxFuture, Shared, join_all, try_join_all},
 };
 
-use super::{guard::LockGuard, options::Options};
+use super::{
+    guard::LockGuard,
+    options::Options,
+    watchdog::{Attendance, Watchdog},
+};
 use crate::{
     driver::{Entry, Watch},
     error::{Cause, Error, ErrorKind},
     proto::{
         id::Kind,
-        request::{Hold, Limit, Request, Wait},
+        request::{Cx, Hold, Limit, Request, Wait},
         resource::Resource,
         time::Time,
     },
-    runtime::{Clock, Owned, lock, spawn},
+    runtime::{Clock, spawn},
 };
 
 /// The places and leases of a call that has no guard yet.
 pub(crate) struct Acquisition {
     options: Options,
+    /// The resource of each name, in sorted order.
     resources: Vec<Arc<Resource>>,
     limit: Limit,
-    /// The leases of the first names, each with its token.
-    held: Vec<(Arc<Entry>, u64)>,
+
+    /// The leases of the first names.
+    held: Vec<Held>,
     /// The requests for the next names. There are several only while the call tries names without
     /// queueing.
-    asked: VecDeque<Entry>,
+    pending: VecDeque<Entry>,
     /// How many names the call tries at once. A name that is taken halves this, so that many
     /// contended names cost no more than a few commands each.
     window: usize,
-    /// How many leases the call had when it last sent tries, and when that was.
-    last_tries: (usize, Time),
-    /// The rounds that raise the tokens of those leases, once they have begun; `None` for a token
-    /// that is high enough.
-    rounds: Vec<Option<u32>>,
+    last_tries: Option<Tries>,
+
     /// The wait for the `min_hold`, once it has begun. It shares the entries until it ends.
-    durable: Option<Shared<BoxFuture<'static, Result<(), Error>>>>,
-    /// When the call first had to start again.
+    storing_hold: Option<Shared<BoxFuture<'static, Result<(), Error>>>>,
+    /// When the call first had to start again, because it had lost a lease.
     first_restart: Option<Time>,
     watchdog: Option<Watchdog>,
+}
+
+/// The lease of one name.
+struct Held {
+    entry: Arc<Entry>,
+    token: u64,
+    /// The round that raises the token to the call's highest one, if that has begun.
+    raise_round: Option<u32>,
+}
+
+/// A set of tries that the call has sent together.
+#[derive(Clone, Copy)]
+struct Tries {
+    sent_at: Time,
+    /// How many leases the call had by then.
+    held_before: usize,
 }
 
 impl Acquisition {
@@ -67,44 +80,19 @@ impl Acquisition {
     pub(crate) async fn start(options: &Options) -> Result<Self, Error> {
         let resources = options.resources()?;
         options.wait_for_start().await;
+
         Ok(Self {
+            options: options.clone(),
             resources,
             limit: options.limit(),
-            options: options.clone(),
-            window: options.names.len(),
-            last_tries: (0, Time::ORIGIN),
             held: Vec::new(),
-            asked: VecDeque::new(),
-            rounds: Vec::new(),
-            durable: None,
+            pending: VecDeque::new(),
+            window: options.names.len(),
+            last_tries: None,
+            storing_hold: None,
             first_restart: None,
             watchdog: None,
         })
-    }
-
-    /// Takes a place in the queue of the first name, and waits until a quorum has recorded it.
-    pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
-        let is_permit = matches!(self.options.kind, Kind::Permit { .. });
-        if is_permit && self.limit.is_attempt && self.options.client.table.nodes.len() > 1 {
-            let reason = "on several nodes, a ticket for permits needs a wait_timeout above zero";
-            return Err(self.options.error(ErrorKind::invalid(reason)));
-        }
-        self.ask_next()?;
-        let entry = &self.asked[0];
-        let most = entry
-            .table()
-            .settings
-            .fifo_queue_length
-            .map_or(u64::MAX, u64::from);
-        self.options
-            .attempts(entry, |request, cx| {
-                request.poll_enqueue(self.limit, most, cx)
-            })
-            .await?;
-        if self.limit.is_attempt {
-            self.limit.wait = Wait::ONE_ATTEMPT;
-        }
-        Ok(self)
     }
 
     pub(crate) fn options(&self) -> &Options {
@@ -113,144 +101,187 @@ impl Acquisition {
 
     /// The request whose turn the call is waiting for.
     pub(crate) fn waiting(&self) -> Option<&Entry> {
-        self.asked.front()
+        self.pending.front()
+    }
+
+    /// Takes a place in the queue of the first name, and waits until a quorum has recorded it.
+    pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
+        // On several nodes, permits need a scan after the votes, for which a zero limit has no time.
+        let is_permit = matches!(self.options.kind, Kind::Permit { .. });
+        let has_several_nodes = self.options.client.table.nodes.len() > 1;
+        if is_permit && has_several_nodes && self.limit.is_attempt {
+            let reason = "on several nodes, a ticket for permits needs a wait_timeout above zero";
+            return Err(self.options.error(ErrorKind::invalid(reason)));
+        }
+
+        let entry = self.request_next(false)?;
+        let queue_length = entry.table().settings.fifo_queue_length;
+        let queue_length = queue_length.map_or(u64::MAX, u64::from);
+        let poll =
+            |request: &mut Request, cx: Cx<'_>| request.poll_enqueue(self.limit, queue_length, cx);
+        self.options.attempts(&entry, poll).await?;
+        self.pending.push_back(entry);
+
+        // The request has queued, so it is no try that would end by itself. A ticket that must not
+        // wait therefore needs a time limit of zero.
+        if self.limit.is_attempt {
+            self.limit.wait = Wait::ONE_ATTEMPT;
+        }
+        Ok(self)
     }
 
     /// Waits for the guard. A single attempt fails with `TimedOut` if another request is in its
     /// way.
     pub(crate) async fn guard(&mut self) -> Result<LockGuard, Error> {
-        if let ([resource], Duration::ZERO) = (&self.resources[..], self.options.hold.min_hold) {
-            if self.asked.is_empty() {
-                self.asked
-                    .push_back(self.options.ask(resource, self.limit.is_attempt)?);
-            }
-            let token = self.turn(Some(self.options.hold)).await?;
-            return Ok(LockGuard::new(self.asked.pop_front(), token));
+        if self.resources.len() == 1 && self.options.hold.min_hold.is_zero() {
+            return self.acquire_one().await;
         }
+
+        // The call will have leases before it has a guard, so somebody must watch over those.
         let watchdog = self
             .watchdog
             .get_or_insert_with(|| Watchdog::start(&self.options));
-        let attendance = watchdog.attendance.clone();
-        attendance.attend(self.all_names(&attendance)).await
+        let attendance = watchdog.attendance();
+        attendance.attend(self.acquire_all(&attendance)).await
     }
 
     /// Gives up all places and leases, and waits until a quorum has confirmed each.
     pub(crate) async fn leave(self) -> Result<(), Error> {
-        let entries = self.held.iter().map(|(entry, _)| &**entry);
-        let entries = entries.chain(&self.asked);
-        // An earlier name's lease may be lost, but no work has relied on it.
-        let is_gone = |error: &Error| matches!(error.kind(), ErrorKind::Lost(_));
-        let outcomes = join_all(entries.map(|entry| entry.wait(Request::poll_release))).await;
-        outcomes
-            .into_iter()
-            .filter_map(Result::err)
-            .find(|it| !is_gone(it))
-            .map_or(Ok(()), Err)
+        let entries = self
+            .held
+            .iter()
+            .map(|held| &*held.entry)
+            .chain(&self.pending);
+        let releases = entries.map(|entry| entry.wait(Request::poll_release));
+
+        for outcome in join_all(releases).await {
+            match outcome {
+                Ok(_) => {}
+                // An earlier name's lease may be lost, but no work has relied on it.
+                Err(error) if matches!(error.kind(), ErrorKind::Lost(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
-    /// Waits for the turn of the first request that has no lease yet.
-    async fn turn(&self, hold: Option<Hold>) -> Result<u64, Error> {
-        let entry = &self.asked[0];
-        self.options
-            .attempts(entry, |request, cx| {
-                request.poll_acquire(self.limit, hold, cx)
-            })
-            .await
+    /// Gets the lease of the only name, and gives it to a guard in the same step.
+    async fn acquire_one(&mut self) -> Result<LockGuard, Error> {
+        // A ticket has made its request earlier.
+        if self.pending.is_empty() {
+            let entry = self.request_next(self.limit.is_attempt)?;
+            self.pending.push_back(entry);
+        }
+
+        let token = self.turn(Some(self.options.hold)).await?;
+        Ok(LockGuard::new(self.pending.pop_front(), token))
     }
 
-    async fn all_names(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
+    /// Gets the leases of all names, and then gives them to a guard. Starts again if one of them is
+    /// lost before that.
+    async fn acquire_all(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
         loop {
             self.collect(attendance).await?;
-            let token = match self.common_token().await? {
-                Some(token) if self.make_durable().await? => Some(token),
-                _ => None,
-            };
-            let token = token.filter(|_| self.hand_out());
-            let leases = std::mem::take(&mut attendance.lock().leases);
+            let token = self.complete().await?;
+
+            let leases = attendance.take_leases();
             if let Some(token) = token {
-                let guard = LockGuard::new(
-                    self.held.drain(..).filter_map(|it| Arc::into_inner(it.0)),
-                    token,
-                );
-                // The work may hang, so the guard's owner cannot be relied on to notice a loss.
-                let _entered = self.options.client.runtime.enter();
-                spawn(
-                    guard
-                        .lost()
-                        .map(move |_| leases.iter().for_each(Watch::stop_renewing)),
-                );
-                return Ok(guard);
+                return Ok(self.make_guard(token, leases));
             }
+
             self.held.clear();
-            self.rounds.clear();
-            // Each new request starts its own time limit, so the call itself must limit the time
-            // spent on restarts.
-            let now = self.clock().now();
-            // An attempt that starts again much later could outlast another client's `min_hold`.
-            let is_late = self.limit.is_attempt && !self.options.hold.min_hold.is_zero();
-            if is_late || self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
+            if !self.may_restart() {
                 return Err(self.out_of_time(&Cause::NoLease));
             }
         }
     }
 
-    /// Applies the guard's options to all leases. If one is lost, the others must keep no
-    /// `min_hold`.
-    fn hand_out(&self) -> bool {
-        let apply = |entry: &Entry, hold| entry.update(|it, cx| it.hold(hold, cx.now));
-        let is_whole = self
-            .held
-            .iter()
-            .all(|(entry, _)| apply(entry, self.options.hold));
-        for (entry, _) in self.held.iter().filter(|_| !is_whole) {
-            apply(
-                entry,
-                Hold {
-                    min_hold: Duration::ZERO,
-                    ..self.options.hold
-                },
-            );
+    /// Makes the collected leases ready for a guard, and returns their common token. Returns `None`
+    /// if a lease is missing or lost.
+    async fn complete(&mut self) -> Result<Option<u64>, Error> {
+        let Some(token) = self.common_token().await? else {
+            return Ok(None);
+        };
+        if !self.make_durable().await? {
+            return Ok(None);
         }
-        is_whole
+        Ok(self.hand_out().then_some(token))
     }
+
+    /// Moves all leases into a guard. `leases` are the watches on them.
+    fn make_guard(&mut self, token: u64, leases: Vec<Watch>) -> LockGuard {
+        debug_assert!(
+            self.storing_hold.is_none(),
+            "nothing else shares the entries"
+        );
+        let entries = self
+            .held
+            .drain(..)
+            .filter_map(|held| Arc::into_inner(held.entry));
+        let guard = LockGuard::new(entries, token);
+
+        // Once one lease is lost, the others must run out. The work may hang, so the guard's owner
+        // cannot be relied on to notice the loss.
+        let lost = guard.lost();
+        let _entered = self.options.client.runtime.enter();
+        spawn(async move {
+            lost.await;
+            for lease in leases {
+                lease.stop_renewing();
+            }
+        });
+
+        guard
+    }
+
+    /// Whether the call has time to start again after losing a lease.
+    fn may_restart(&mut self) -> bool {
+        // An attempt that starts again much later could outlast another client's `min_hold`.
+        if self.limit.is_attempt && !self.options.hold.min_hold.is_zero() {
+            return false;
+        }
+
+        // Each new request starts its own time limit, so the call itself must limit the time that
+        // it spends on restarts.
+        let now = self.clock().now();
+        let first_restart = *self.first_restart.get_or_insert(now);
+        now < self.limit.end(first_restart)
+    }
+
+    /// Applies the guard's options to all leases. Returns false if one of them is lost.
+    fn hand_out(&self) -> bool {
+        let apply = |held: &Held, hold| held.entry.update(|request, cx| request.hold(hold, cx.now));
+        if self.held.iter().all(|held| apply(held, self.options.hold)) {
+            return true;
+        }
+
+        // There will be no guard, so the other names must not stay taken for the `min_hold`.
+        let without_min_hold = Hold {
+            min_hold: Duration::ZERO,
+            ..self.options.hold
+        };
+        for held in &self.held {
+            apply(held, without_min_hold);
+        }
+        false
+    }
+
+    // ---- Collecting the leases
 
     /// Gets a lease for each name in turn. Returns early if the earlier leases were given up.
     async fn collect(&mut self, attendance: &Attendance) -> Result<(), Error> {
         while self.held.len() < self.resources.len() {
-            if self.asked.is_empty() {
-                if self
-                    .held
-                    .first()
-                    .is_some_and(|(entry, _)| entry.remaining().is_zero())
-                {
-                    break;
+            if self.pending.is_empty() {
+                let first = self.held.first();
+                if first.is_some_and(|first| first.entry.remaining().is_zero()) {
+                    return Ok(());
                 }
-                let next = self.resources[self.held.len()..].iter().take(self.window);
-                let is_try = self.limit.is_attempt || self.resources.len() > 1;
-                self.asked = next
-                    .map(|it| self.options.ask(it, is_try))
-                    .collect::<Result<_, _>>()?;
-                self.last_tries = (self.held.len(), self.clock().now());
+                self.request_window()?;
             }
-            let is_try = self.asked[0].look(|request, _| request.is_try());
+
+            let is_try = self.pending[0].look(|request, _| request.is_try());
             match self.turn(None).await {
-                Ok(token) => {
-                    let entry = self.asked.pop_front();
-                    attendance
-                        .lock()
-                        .leases
-                        .extend(entry.as_ref().map(Entry::watch));
-                    self.held
-                        .extend(entry.map(|entry| (Arc::new(entry), token)));
-                    if is_try && self.asked.is_empty() {
-                        self.window = self.window.saturating_mul(2);
-                    }
-                    // A ticket that does not wait now has its first name, so it goes on to try the
-                    // others.
-                    if self.limit.wait == Wait::ONE_ATTEMPT {
-                        self.limit = self.options.limit();
-                    }
-                }
+                Ok(token) => self.keep_lease(token, is_try, attendance),
                 Err(error) if is_try => self.give_up_tries(error).await?,
                 Err(error) => return Err(error),
             }
@@ -258,35 +289,105 @@ impl Acquisition {
         Ok(())
     }
 
-    /// Releases the pending tries after the first of them has failed with `error`. Returns the
-    /// error if it ends the call.
-    async fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
-        self.asked.clear();
-        self.window = self.window.div_ceil(2);
-        let ((held_before, sent), now) = (self.last_tries, self.clock().now());
-        let pause = 2 * now.since(sent);
-        let is_short = pause <= self.options.client.table.settings.timing.node_timeout;
-        match error.kind() {
-            ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !self.limit.is_attempt => {
-                self.limit.was_blocked |= matches!(error.kind(), ErrorKind::TimedOut { .. });
-                self.ask_next()
-            }
-            // A simultaneous attempt may have got this name but not an earlier one. That attempt
-            // finds out about as quickly as we did, and then releases the name. Without a second
-            // try, both attempts would fail (L3).
-            ErrorKind::TimedOut { .. } if held_before < self.held.len() && is_short => {
-                self.clock().sleep_until(now.plus(pause)).await;
-                Ok(())
-            }
-            _ => Err(error),
+    /// Requests the next `window` names at once. If the call has several names these are tries,
+    /// because it must not wait for one name while it holds a later one (L7).
+    fn request_window(&mut self) -> Result<(), Error> {
+        let is_try = self.limit.is_attempt || self.resources.len() > 1;
+        let resources = self
+            .resources
+            .iter()
+            .skip(self.held.len())
+            .take(self.window);
+        let entries = resources.map(|resource| self.options.request(resource, is_try));
+        self.pending = entries.collect::<Result<_, _>>()?;
+
+        self.last_tries = Some(Tries {
+            sent_at: self.clock().now(),
+            held_before: self.held.len(),
+        });
+        Ok(())
+    }
+
+    /// Makes a request for the first name that has no lease.
+    fn request_next(&self, is_try: bool) -> Result<Entry, Error> {
+        debug_assert!(
+            self.pending.is_empty(),
+            "L7: the call waits for one name at a time"
+        );
+        self.options
+            .request(&self.resources[self.held.len()], is_try)
+    }
+
+    /// Waits for the turn of the first pending request, and returns its token.
+    async fn turn(&self, hold: Option<Hold>) -> Result<u64, Error> {
+        let poll = |request: &mut Request, cx: Cx<'_>| request.poll_acquire(self.limit, hold, cx);
+        self.options.attempts(&self.pending[0], poll).await
+    }
+
+    /// Adds the first pending request to the leases, now that it has got `token`.
+    fn keep_lease(&mut self, token: u64, is_try: bool, attendance: &Attendance) {
+        let Some(entry) = self.pending.pop_front() else {
+            return;
+        };
+        attendance.add_lease(entry.watch());
+        self.held.push(Held {
+            entry: Arc::new(entry),
+            token,
+            raise_round: None,
+        });
+
+        // A whole window of names was free, so try more of them next time.
+        if is_try && self.pending.is_empty() {
+            self.window = self.window.saturating_mul(2);
+        }
+
+        // A ticket that does not wait now has its first name, so it goes on to try the others.
+        if self.limit.wait == Wait::ONE_ATTEMPT {
+            self.limit = self.options.limit();
         }
     }
 
-    fn ask_next(&mut self) -> Result<(), Error> {
-        self.asked
-            .push_back(self.options.ask(&self.resources[self.held.len()], false)?);
-        Ok(())
+    /// Releases the pending tries after the first of them has failed with `error`. Returns the
+    /// error if it ends the call.
+    async fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
+        self.pending.clear();
+        self.window = self.window.div_ceil(2);
+
+        let is_taken = matches!(error.kind(), ErrorKind::TimedOut { .. });
+        let is_undecided = matches!(error.kind(), ErrorKind::NoQuorum { .. });
+
+        // A call that may wait now queues for the name that it could not get.
+        if !self.limit.is_attempt && (is_taken || is_undecided) {
+            self.limit.was_blocked |= is_taken;
+            let entry = self.request_next(false)?;
+            self.pending.push_back(entry);
+            return Ok(());
+        }
+
+        if is_taken && let Some(time) = self.second_try_at() {
+            self.clock().sleep_until(time).await;
+            return Ok(());
+        }
+        Err(error)
     }
+
+    /// When a single attempt tries again for a name that it has found taken; `None` if it does not.
+    ///
+    /// A simultaneous attempt may have got this name, but not an earlier one that we have just got.
+    /// That attempt finds out about as quickly as we did, and then releases the name. Without a
+    /// second try, both attempts would fail (L3).
+    fn second_try_at(&self) -> Option<Time> {
+        let tries = self.last_tries?;
+        let has_got_earlier_name = self.held.len() > tries.held_before;
+
+        let now = self.clock().now();
+        let pause = 2 * now.since(tries.sent_at);
+        let is_short = pause <= self.options.client.table.settings.timing.node_timeout;
+
+        (has_got_earlier_name && is_short).then(|| now.plus(pause))
+    }
+
+    // ---- Making them ready for a guard
 
     /// Returns the highest of the names' tokens, once a quorum has recorded it for each name. Later
     /// leases of every name then get higher ones (R9). Free locks usually have equal tokens, and
@@ -294,32 +395,37 @@ impl Acquisition {
     ///
     /// Returns `None` if a lease is missing or lost.
     async fn common_token(&mut self) -> Result<Option<u64>, Error> {
-        let highest = self.held.iter().map(|(_, token)| *token).max();
-        let Some(highest) = highest.filter(|_| self.held.len() == self.resources.len()) else {
+        if self.held.len() < self.resources.len() {
+            return Ok(None);
+        }
+        let Some(highest) = self.held.iter().map(|held| held.token).max() else {
             return Ok(None);
         };
-        if self.rounds.is_empty() {
-            let raise = |(entry, token): &(Arc<Entry>, u64)| {
-                (*token < highest).then(|| entry.update(|it, _| it.raise_token(highest)))
-            };
-            self.rounds = self.held.iter().map(raise).collect();
+
+        // A future that was dropped here has begun the rounds already (C2).
+        for held in &mut self.held {
+            if held.token < highest && held.raise_round.is_none() {
+                let round = held.entry.update(|request, _| request.raise_token(highest));
+                held.raise_round = Some(round);
+            }
         }
+
         let now = self.clock().now();
-        let gives_up = if self.limit.is_attempt {
+        let gives_up_at = if self.limit.is_attempt {
             now
         } else {
             self.limit.end(now)
         };
-        let rounds = self.held.iter().zip(&self.rounds);
-        let raised = rounds.filter_map(|((entry, _), round)| {
-            round.map(|it| {
-                self.options.attempts(entry, move |request, cx| {
-                    request.poll_confirm(it, gives_up, cx)
-                })
-            })
+        let confirmations = self.held.iter().filter_map(|held| {
+            let round = held.raise_round?;
+            let poll = move |request: &mut Request, cx: Cx<'_>| {
+                request.poll_confirm(round, gives_up_at, cx)
+            };
+            Some(self.options.attempts(&held.entry, poll))
         });
+
         let is_raised = self
-            .unless_lost(try_join_all(raised), Cause::TimeLimit)
+            .unless_lost(try_join_all(confirmations), &Cause::TimeLimit)
             .await?;
         Ok(is_raised.then_some(highest))
     }
@@ -330,19 +436,19 @@ impl Acquisition {
         if min_hold.is_zero() {
             return Ok(true);
         }
-        let begin = || {
+
+        // The wait is kept in the acquisition, so that it survives if this future is dropped (C2).
+        let storing_hold = self.storing_hold.get_or_insert_with(|| {
             let holds = self
                 .held
                 .iter()
-                .map(|(entry, _)| entry.clone().store_hold(min_hold));
-            try_join_all(holds.collect::<Vec<_>>())
-                .map_ok(drop)
-                .boxed()
-                .shared()
-        };
-        let durable = self.durable.get_or_insert_with(begin).clone();
-        let outcome = self.unless_lost(durable, Cause::HoldNotStored).await;
-        self.durable = None;
+                .map(|held| held.entry.clone().store_hold(min_hold));
+            try_join_all(holds).map_ok(drop).boxed().shared()
+        });
+        let storing_hold = storing_hold.clone();
+
+        let outcome = self.unless_lost(storing_hold, &Cause::HoldNotStored).await;
+        self.storing_hold = None;
         outcome
     }
 
@@ -351,17 +457,19 @@ impl Acquisition {
     async fn unless_lost<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
-        if_late: Cause,
+        if_late: &Cause,
     ) -> Result<bool, Error> {
         let clock = self.clock();
         let outcome = tokio::select! {
             biased;
             outcome = work => outcome,
-            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time(&if_late)),
+            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time(if_late)),
         };
-        match outcome.as_ref().map_err(Error::kind) {
-            Err(ErrorKind::Lost(_)) => Ok(false),
-            _ => outcome.map(|_| true),
+
+        match outcome {
+            Ok(_) => Ok(true),
+            Err(error) if matches!(error.kind(), ErrorKind::Lost(_)) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -373,101 +481,16 @@ impl Acquisition {
             return self.options.error(ErrorKind::ShutDown);
         }
 
+        // Of the names' partitions, one with a problem is the likeliest to be at fault.
         let names = self.options.names.iter();
         let mut tables = names.map(|name| &client.partition_of(name).table);
         let table = tables.find(|table| table.has_problem());
+
         let kind = table.unwrap_or(&client.table).no_quorum_for(cause);
         self.options.error(kind)
     }
 
     fn clock(&self) -> Clock {
         self.options.client.table.clock
-    }
-}
-
-/// A task that releases the leases of the earlier names if the call stays unpolled for a waiter ttl
-/// (C4).
-struct Watchdog {
-    attendance: Arc<Attendance>,
-    _task: Owned,
-}
-
-struct Attendance {
-    clock: Clock,
-    /// How long the call may stay unpolled, and how often it wakes its caller.
-    idle_limit: Duration,
-    interval: Duration,
-    progress: Mutex<Progress>,
-}
-
-struct Progress {
-    leases: Vec<Watch>,
-    /// When the call was last polled.
-    polled: Time,
-}
-
-impl Watchdog {
-    fn start(options: &Options) -> Self {
-        let (clock, timing) = (
-            options.client.table.clock,
-            &options.client.table.settings.timing,
-        );
-        let idle_limit = timing.waiter_ttl(options.ttl);
-        let progress = Mutex::new(Progress {
-            leases: Vec::new(),
-            polled: clock.now(),
-        });
-        let attendance = Arc::new(Attendance {
-            clock,
-            idle_limit,
-            interval: timing.keep_alive(idle_limit),
-            progress,
-        });
-        let _entered = options.client.runtime.enter();
-        Self {
-            _task: Owned(spawn(attendance.clone().give_up_unpolled())),
-            attendance,
-        }
-    }
-}
-
-impl Attendance {
-    fn lock(&self) -> MutexGuard<'_, Progress> {
-        lock(&self.progress)
-    }
-
-    /// Awaits `work`, and records the time of each poll.
-    async fn attend<T>(&self, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
-        let mut work = poll_fn(|cx| {
-            self.lock().polled = self.clock.now();
-            work.as_mut().poll(cx)
-        });
-        loop {
-            tokio::select! {
-                biased;
-                done = &mut work => return done,
-                // This wakes the caller, so that only a future that is not polled looks idle.
-                () = self.clock.sleep_until(self.clock.now().plus(self.interval)) => {}
-            }
-        }
-    }
-
-    async fn give_up_unpolled(self: Arc<Self>) {
-        loop {
-            let (now, end) = (self.clock.now(), self.lock().polled.plus(self.idle_limit));
-            if end <= now {
-                // A release calls `tracing` subscribers, so it must not happen under the mutex.
-                let leases = std::mem::take(&mut self.lock().leases);
-                leases.iter().for_each(Watch::withdraw);
-            }
-            self.clock
-                .sleep_until(if end <= now {
-                    now.plus(self.idle_limit)
-                } else {
-                    end
-                })
-                .await;
-        }
     }
 }

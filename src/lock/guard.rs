@@ -77,12 +77,10 @@ pub struct LockGuard {
 impl LockGuard {
     pub(crate) fn new(entries: impl IntoIterator<Item = Entry>, token: u64) -> Self {
         let entries: SmallVec<_> = entries.into_iter().collect();
+        let watches = entries.iter().map(Entry::watch).collect();
         Self {
-            lease: Lease {
-                watches: entries.iter().map(Entry::watch).collect(),
-                token,
-            },
             entries,
+            lease: Lease { watches, token },
         }
     }
 
@@ -179,6 +177,7 @@ impl LockGuard {
     pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, Error> {
         let lease = self.lease();
         let value = self.while_held(async { work(lease).await }).await?;
+
         // The work is done whatever the release finds. A loss is logged, and the clean-up goes on.
         let _ = self.release().await;
         Ok(value)
@@ -200,11 +199,16 @@ impl LockGuard {
     /// [`ErrorKind::Lost`] if the lease ended before the work did. That includes work that blocked
     /// past the lease's end and then returned.
     pub async fn while_held<F: Future>(&self, work: F) -> Result<F::Output, Error> {
-        tokio::select! {
+        let outcome = tokio::select! {
             biased;
-            why = self.lost() => Err(self.loss().unwrap_or_else(|| ErrorKind::Lost(why).for_name(self.name()))),
-            value = UNDER_LEASE.scope((), work) => self.loss().map_or(Ok(value), Err),
-        }
+            why = self.lost() => Err(why),
+            value = UNDER_LEASE.scope((), work) => Ok(value),
+        };
+
+        // Work that blocks can outlast the lease and still return. This check also names the lock
+        // that was lost, if the guard has several.
+        self.check_not_lost()?;
+        outcome.map_err(|why| ErrorKind::Lost(why).for_name(self.name()))
     }
 
     /// Checks that a quorum of the nodes still has the lease. This is an ordinary renewal, made
@@ -223,7 +227,7 @@ impl LockGuard {
     pub async fn verify(&self) -> Result<(), Error> {
         self.on_all(|entry| {
             let round = entry.update(|request, _| request.ask_all());
-            entry.wait(move |request, cx| request.poll_confirm(round, AT_ONCE, cx))
+            entry.confirm(round, AT_ONCE)
         })
         .await
     }
@@ -245,10 +249,11 @@ impl LockGuard {
     /// Those of [`verify`](Self::verify), and [`ErrorKind::InvalidArgument`] if `ttl` is not valid.
     pub async fn extend(&self, ttl: Duration) -> Result<(), Error> {
         let ttl = valid_ttl(ttl).map_err(|kind| kind.for_name(self.name()))?;
-        self.loss().map_or(Ok(()), Err)?;
+        self.check_not_lost()?;
+
         self.on_all(|entry| {
             let round = entry.update(|request, cx| request.extend(ttl, cx.now));
-            entry.wait(move |request, cx| request.poll_confirm(round, AT_ONCE, cx))
+            entry.confirm(round, AT_ONCE)
         })
         .await
     }
@@ -280,9 +285,11 @@ impl LockGuard {
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
         self.on_all(|entry| async {
-            if entry.wait(Request::poll_release).await? {
+            let was_found = entry.wait(Request::poll_release).await?;
+            if was_found {
                 return Ok(());
             }
+
             entry.update(|request, _| request.note_unnoticed_loss(self.lease.token));
             Err(ErrorKind::Lost(LeaseLost::QuorumLost).for_name(entry.name()))
         })
@@ -305,28 +312,35 @@ impl LockGuard {
         if let [entry] = &self.entries[..] {
             return call(entry).await;
         }
-        let outcomes = join_all(self.entries.iter().map(call)).await;
-        let failed = outcomes.into_iter().filter_map(Result::err);
-        failed
-            .min_by_key(|error| !matches!(error.kind(), ErrorKind::Lost(_)))
-            .map_or(Ok(()), Err)
+
+        let mut first_error = None;
+        for outcome in join_all(self.entries.iter().map(call)).await {
+            match outcome {
+                Ok(()) => {}
+                Err(error) if matches!(error.kind(), ErrorKind::Lost(_)) => return Err(error),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        first_error.map_or(Ok(()), Err)
     }
 
-    /// The error for the first name whose lease is lost by now.
-    fn loss(&self) -> Option<Error> {
-        self.entries.iter().find_map(|entry| {
-            Some(ErrorKind::Lost(entry.update(|request, _| request.loss())?).for_name(entry.name()))
-        })
+    /// Fails for the first name whose lease is lost by now.
+    fn check_not_lost(&self) -> Result<(), Error> {
+        for entry in &self.entries {
+            // Unlike `look`, `update` first ends a lease whose time is up.
+            if let Some(why) = entry.update(|request, _| request.loss()) {
+                return Err(ErrorKind::Lost(why).for_name(entry.name()));
+            }
+        }
+        Ok(())
     }
 }
 
 impl fmt::Debug for LockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> = self.entries.iter().map(Entry::name).collect();
         f.debug_struct("LockGuard")
-            .field(
-                "names",
-                &self.entries.iter().map(Entry::name).collect::<Vec<_>>(),
-            )
+            .field("names", &names)
             .field("fencing_token", &self.lease.token)
             .field("remaining", &self.remaining())
             .finish()
@@ -382,11 +396,8 @@ impl Lease {
 
     /// How much longer the lease stays valid if nothing extends it; see [`LockGuard::remaining`].
     pub fn remaining(&self) -> Duration {
-        self.watches
-            .iter()
-            .map(Watch::remaining)
-            .min()
-            .unwrap_or_default()
+        let remaining = self.watches.iter().map(Watch::remaining);
+        remaining.min().unwrap_or(Duration::ZERO)
     }
 
     /// Completes with the reason when the lease is lost or released; see [`LockGuard::lost`].
@@ -408,27 +419,47 @@ impl fmt::Debug for Lease {
 #[must_use = "futures do nothing unless polled"]
 pub struct WaitForLoss {
     watches: Arc<[Watch]>,
-    /// These wake the caller. A timer fires late if the runtime stalls, so each poll also reads the
-    /// clock (S3).
-    ends: Pin<Box<dyn Future<Output = LeaseLost> + Send + Sync>>,
-    /// The time until which all leases are valid, or the reason why one has ended.
-    valid_until: Result<Time, LeaseLost>,
+    /// Completes when the first of the leases ends, and wakes the caller for that.
+    first_end: Pin<Box<dyn Future<Output = LeaseLost> + Send + Sync>>,
+    /// Until when all leases were valid when they were last checked.
+    valid_until: Option<Time>,
+    /// The result, once there is one. Later polls return it again.
+    why: Option<LeaseLost>,
 }
 
 impl WaitForLoss {
     fn new(watches: Arc<[Watch]>) -> Self {
-        let mut all: FuturesUnordered<_> = watches.iter().cloned().map(Watch::lost).collect();
-        let first = async move {
-            match all.next().await {
+        let mut ends: FuturesUnordered<_> = watches.iter().cloned().map(Watch::lost).collect();
+        let first_end = async move {
+            match ends.next().await {
                 Some(why) => why,
                 None => pending().await,
             }
         };
+
         Self {
             watches,
-            ends: Box::pin(first),
-            valid_until: Ok(Time::ORIGIN),
+            first_end: Box::pin(first_end),
+            valid_until: None,
+            why: None,
         }
+    }
+
+    /// Checks the leases, unless the last check still holds. Fails if one of them has ended.
+    fn check(&mut self) -> Result<(), LeaseLost> {
+        let Some(now) = self.watches.first().map(Watch::now) else {
+            return Ok(());
+        };
+        if self.valid_until.is_some_and(|until| now < until) {
+            return Ok(());
+        }
+
+        let mut valid_until = Time::NEVER;
+        for watch in self.watches.iter() {
+            valid_until = valid_until.min(watch.valid_until()?);
+        }
+        self.valid_until = Some(valid_until);
+        Ok(())
     }
 }
 
@@ -436,18 +467,16 @@ impl Future for WaitForLoss {
     type Output = LeaseLost;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LeaseLost> {
-        if self
-            .valid_until
-            .is_ok_and(|until| self.watches.first().is_some_and(|it| until <= it.now()))
-        {
-            let mut all = self.watches.iter().map(Watch::valid_until);
-            self.valid_until = all.try_fold(Time::NEVER, |least, until| Ok(least.min(until?)));
+        if let Some(why) = self.why {
+            return Poll::Ready(why);
         }
-        let why = match self.valid_until {
-            Ok(_) => ready!(self.ends.as_mut().poll(cx)),
+
+        // A timer fires late if the runtime stalls, so each poll also reads the clock (S3).
+        let why = match self.check() {
+            Ok(()) => ready!(self.first_end.as_mut().poll(cx)),
             Err(why) => why,
         };
-        self.valid_until = Err(why);
+        self.why = Some(why);
         Poll::Ready(why)
     }
 }

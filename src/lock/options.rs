@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    driver::{Entry, partitions::Client},
+    driver::{Entry, Table, partitions::Client},
     error::{Error, ErrorKind},
     proto::{
         id::{HolderId, Kind, Made, is_printable},
@@ -61,25 +61,33 @@ impl Options {
         }
     }
 
+    /// How long the call waits: as it was told, or else as the client's settings say.
     fn wait(&self) -> Wait {
         let settings = &self.client.table.settings;
-        let usual = || {
-            settings
-                .wait_timeout
-                .map_or(Wait::WhileMoving(settings.stall_timeout()), Wait::AtMost)
-        };
-        self.wait.unwrap_or_else(usual)
+        match (self.wait, settings.wait_timeout) {
+            (Some(wait), _) => wait,
+            (None, Some(timeout)) => Wait::AtMost(timeout),
+            (None, None) => Wait::WhileMoving(settings.stall_timeout()),
+        }
     }
 
-    /// The time limit of a wait that begins now. A single attempt does not queue, so it needs a
-    /// limit only in case the driver is blocked.
+    /// Whether the call is a single attempt, which does not wait for a holder.
+    fn is_attempt(&self) -> bool {
+        self.wait() == Wait::ONE_ATTEMPT
+    }
+
+    /// The time limit of a wait that begins now.
     pub(crate) fn limit(&self) -> Limit {
-        let (table, is_attempt) = (&self.client.table, self.wait() == Wait::ONE_ATTEMPT);
+        let table = &self.client.table;
+
+        // A single attempt does not queue, so it needs a limit only in case the driver is blocked.
+        let is_attempt = self.is_attempt();
         let wait = if is_attempt {
             Wait::WhileMoving(table.settings.stall_timeout())
         } else {
             self.wait()
         };
+
         Limit {
             wait,
             since: table.clock.now(),
@@ -90,101 +98,94 @@ impl Options {
 
     /// Validates the options, and returns the resource of each name.
     pub(crate) fn resources(&self) -> Result<Vec<Arc<Resource>>, Error> {
-        self.validate().map_err(|kind| self.error(kind))?;
+        valid_ttl(self.ttl).map_err(|kind| self.error(kind))?;
+        self.validate()
+            .map_err(|reason| self.error(ErrorKind::invalid(reason)))?;
+
         let prefix = &self.client.table.settings.key_prefix;
-        self.names
-            .iter()
-            .map(|name| resource(prefix, name, self.kind).map(Arc::new))
-            .collect()
+        let mut resources = Vec::with_capacity(self.names.len());
+        for name in &self.names {
+            resources.push(Arc::new(resource(prefix, name, self.kind)?));
+        }
+        Ok(resources)
     }
 
-    fn validate(&self) -> Result<(), ErrorKind> {
-        valid_ttl(self.ttl)?;
-        let refuse = |reason| Err(ErrorKind::invalid(reason));
+    /// Checks that the options make sense together, and otherwise says why not.
+    fn validate(&self) -> Result<(), &'static str> {
+        let Hold {
+            min_hold, max_hold, ..
+        } = self.hold;
+
         if self.names.is_empty() {
-            return refuse("lock_all needs at least one name");
+            return Err("lock_all needs at least one name");
         }
-        if self.hold.max_hold == Some(Duration::ZERO) {
-            return refuse("max_hold must not be zero");
+        if max_hold == Some(Duration::ZERO) {
+            return Err("max_hold must not be zero");
         }
-        if self.hold.min_hold > MAX_TTL {
-            return refuse("min_hold must be at most 69 years");
+        if min_hold > MAX_TTL {
+            return Err("min_hold must be at most 69 years");
         }
-        if self
-            .hold
-            .max_hold
-            .is_some_and(|max_hold| max_hold < self.hold.min_hold)
+        if max_hold.is_some_and(|max_hold| max_hold < min_hold) {
+            return Err("min_hold must not be longer than max_hold");
+        }
+        if !min_hold.is_zero() && self.server_wait >= min_hold {
+            return Err("wait_for_servers must be shorter than min_hold, or a job can run twice");
+        }
+        if let Some(label) = &self.label
+            && !is_printable(label, MAX_LABEL)
         {
-            return refuse("min_hold must not be longer than max_hold");
-        }
-        if !self.hold.min_hold.is_zero() && self.server_wait >= self.hold.min_hold {
-            return refuse(
-                "wait_for_servers must be shorter than min_hold, or a job can run twice",
-            );
-        }
-        if self
-            .label
-            .as_ref()
-            .is_some_and(|label| !is_printable(label, MAX_LABEL))
-        {
-            return refuse("a label must have 1 to 256 bytes, and no control characters");
+            return Err("a label must have 1 to 256 bytes, and no control characters");
         }
         Ok(())
     }
 
-    /// Adds a request for `resource` to the driver's table.
-    pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
-        let (partition, ttl) = (
-            self.client.partition_of(resource.name()),
-            valid_ttl(self.ttl)?,
-        );
-        let (period, now) = (
-            partition.table.settings.timing.period(ttl),
-            partition.table.clock.unix_millis(),
-        );
-        let id = HolderId::new(
-            Rng.uuid(),
-            &partition.id,
-            self.label.as_deref(),
-            self.kind,
-            period,
-            Made {
-                unix_millis: now,
-                min_hold: self.hold.min_hold,
-            },
-        );
+    /// Adds a request for `resource` to the table of its partition.
+    pub(crate) fn request(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
+        let driver = self.client.partition_of(resource.name());
+        let ttl = valid_ttl(self.ttl)?;
+
+        let period = driver.table.settings.timing.period(ttl);
+        let made = Made {
+            unix_millis: driver.table.clock.unix_millis(),
+            min_hold: self.hold.min_hold,
+        };
+        let label = self.label.as_deref();
+        let id = HolderId::new(Rng.uuid(), &driver.id, label, self.kind, period, made);
+
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
-        partition.request(resource, self.is_nested, request)
+        Entry::new(driver, resource, self.is_nested, request)
     }
 
     /// If the call is a single attempt, waits for a new client to make its first connections.
     pub(crate) async fn wait_for_start(&self) {
-        if self.wait() == Wait::ONE_ATTEMPT {
-            let partitions: Vec<_> = self
-                .names
-                .iter()
-                .map(|name| self.client.partition_of(name))
-                .collect();
-            for partition in partitions {
-                partition.table.started().await;
-            }
+        if !self.is_attempt() {
+            return;
+        }
+        for name in &self.names {
+            self.client.partition_of(name).table.started().await;
         }
     }
 
     /// After a single attempt has failed with `error`, waits until the servers could decide a fresh
     /// one. Returns false if that does not happen within `server_wait` of `since`.
     pub(crate) async fn wait_for_servers(&self, error: &Error, since: Time) -> bool {
-        let (table, limit) = (&self.client.table, since.plus(self.server_wait));
-        let is_undecided =
-            matches!(error.kind(), ErrorKind::NoQuorum { .. }) && error.is_retryable();
-        let is_ready = |name: &String| self.client.partition_of(name).table.can_try(name);
-        while is_undecided && self.wait() == Wait::ONE_ATTEMPT && table.clock.now() < limit {
-            table
-                .pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested)
-                .await;
-            if table.refuses(self.is_nested)
-                || table.clock.now() < limit && self.names.iter().all(is_ready)
-            {
+        let is_undecided = matches!(error.kind(), ErrorKind::NoQuorum { .. });
+        if !self.is_attempt() || !is_undecided || !error.is_retryable() {
+            return false;
+        }
+
+        let table = &self.client.table;
+        let limit = since.plus(self.server_wait);
+        while table.clock.now() < limit {
+            self.pause_before_retry(table).await;
+
+            // During a shutdown, a fresh attempt fails at once and with the right error.
+            if table.refuses(self.is_nested) {
+                return true;
+            }
+
+            let can_try = |name: &String| self.client.partition_of(name).table.can_try(name);
+            if table.clock.now() < limit && self.names.iter().all(can_try) {
                 return true;
             }
         }
@@ -199,25 +200,32 @@ impl Options {
         entry: &Entry,
         poll: impl Fn(&mut Request, Cx<'_>) -> Polled<T>,
     ) -> Result<T, Error> {
-        let (table, settings) = (entry.table(), &entry.table().settings);
-        let is_attempt = self.wait() == Wait::ONE_ATTEMPT;
-        let mut made = 0_u32;
+        let table = entry.table();
+        let mut attempts_left = if self.is_attempt() {
+            table.settings.retry_count
+        } else {
+            1
+        };
+
         loop {
             let error = match entry.wait(&poll).await {
-                Err(error) if is_attempt && matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
-                    error
-                }
-                outcome => return outcome,
+                Ok(value) => return Ok(value),
+                Err(error) => error,
             };
-            made = made.saturating_add(1);
-            if made >= settings.retry_count {
+
+            attempts_left = attempts_left.saturating_sub(1);
+            if attempts_left == 0 || !matches!(error.kind(), ErrorKind::NoQuorum { .. }) {
                 return Err(error);
             }
-            table
-                .pause(settings.timing.retry_delay.max(PAUSE), self.is_nested)
-                .await;
+
+            self.pause_before_retry(table).await;
             entry.update(|request, _| request.ask_all());
         }
+    }
+
+    async fn pause_before_retry(&self, table: &Table) {
+        let delay = table.settings.timing.retry_delay.max(PAUSE);
+        table.pause(delay, self.is_nested).await;
     }
 
     /// The `tracing` span of a public call with these options.
@@ -232,6 +240,7 @@ impl Options {
         )
     }
 
+    /// An error of this call. It is reported under the first name.
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
         match self.names.first() {
             Some(name) => kind.for_name(name),
@@ -243,16 +252,23 @@ impl Options {
 /// Validates a name, and the number of permits requested.
 pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource, Error> {
     let resource = match kind {
-        Kind::Permit { limit, .. } if !(1..=MOST_PERMITS).contains(&limit) => Err(
-            ErrorKind::invalid(format!("a semaphore must have 1 to {MOST_PERMITS} permits")),
-        ),
-        Kind::Permit { weight, limit } if !(1..=limit).contains(&weight) => {
-            Err(ErrorKind::invalid(format!(
-                "a request must ask for 1 to {limit} permits, not {weight}"
-            )))
-        }
-        Kind::Permit { .. } => Resource::semaphore(prefix, name),
         Kind::Exclusive | Kind::Shared => Resource::lock(prefix, name),
+        Kind::Permit { weight, limit } => {
+            check_permits(weight, limit).and_then(|()| Resource::semaphore(prefix, name))
+        }
     };
     resource.map_err(|kind| kind.for_name(name))
+}
+
+/// Validates a request for `weight` of a semaphore's `limit` permits.
+fn check_permits(weight: u32, limit: u32) -> Result<(), ErrorKind> {
+    if !(1..=MOST_PERMITS).contains(&limit) {
+        let reason = format!("a semaphore must have 1 to {MOST_PERMITS} permits");
+        return Err(ErrorKind::invalid(reason));
+    }
+    if !(1..=limit).contains(&weight) {
+        let reason = format!("a request must ask for 1 to {limit} permits, not {weight}");
+        return Err(ErrorKind::invalid(reason));
+    }
+    Ok(())
 }

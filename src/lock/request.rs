@@ -288,18 +288,18 @@ impl LockRequest {
     /// # }
     /// ```
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
-        let options = Options {
-            wait: Some(Wait::ONE_ATTEMPT),
-            ..self.into_options()?
-        };
+        let mut options = self.into_options()?;
+        options.wait = Some(Wait::ONE_ATTEMPT);
+
         let attempt = async {
             match acquire(&options).await {
+                Ok(guard) => Ok(Some(guard)),
                 Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => Ok(None),
-                outcome => outcome.map(Some),
+                Err(error) => Err(error),
             }
         };
-        let token = |guard: &Option<LockGuard>| guard.as_ref().map(LockGuard::fencing_token);
-        options.trace("try_lock").run(attempt, token).await
+        let token_of = |guard: &Option<LockGuard>| guard.as_ref().map(LockGuard::fencing_token);
+        options.trace("try_lock").run(attempt, token_of).await
     }
 
     /// Takes a place in the queue, and returns a ticket once a quorum of the nodes has recorded it.
@@ -336,11 +336,8 @@ impl LockRequest {
     pub async fn enqueue(self) -> Result<Ticket, Error> {
         let options = self.into_options()?;
         let enqueue = async { Acquisition::start(&options).await?.enqueue().await };
-        options
-            .trace("enqueue")
-            .run(enqueue, |_| None)
-            .await
-            .map(Ticket::new)
+        let acquisition = options.trace("enqueue").run(enqueue, |_| None).await?;
+        Ok(Ticket::new(acquisition))
     }
 
     /// Leader election: runs `work` in one process at a time. If that process fails, another one
@@ -390,31 +387,28 @@ impl LockRequest {
         work: impl FnOnce(Lease) -> F + Clone,
     ) -> Result<F::Output, Error> {
         let mut options = self.into_options()?;
-        let is_patient = *options.wait.get_or_insert(Wait::FOREVER) == Wait::FOREVER;
-        let table = &options.client.table;
+        options.wait.get_or_insert(Wait::FOREVER);
+
         loop {
-            let guard = match lock(&options).await {
-                Err(error) if is_patient && error.is_unsuitable_server() => {
-                    table
-                        .pause(table.settings.timing.retry(options.ttl), options.is_nested)
-                        .await;
-                    continue;
-                }
-                outcome => outcome?,
-            };
-            let (work, mut has_returned) = (work.clone(), false);
+            let guard = win_election(&options).await?;
+
+            let work = work.clone();
+            let mut has_returned = false;
             let term = guard.run(|lease| async {
                 let value = work(lease).await;
                 has_returned = true;
                 value
             });
-            match term.await {
-                Err(_) if !has_returned => {}
-                outcome => return outcome,
+            let outcome = term.await;
+
+            // Work that has run to its end is not repeated, even if its lease ended first.
+            if has_returned {
+                return outcome;
             }
         }
     }
 
+    /// Changes the options, unless the request has been polled.
     fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
         if let Some(options) = &mut self.options {
             set(options);
@@ -424,34 +418,59 @@ impl LockRequest {
 
     /// Takes the options at the first poll.
     fn begin(&mut self) -> Option<Options> {
-        Some(Options {
-            is_nested: is_under_lease(),
-            ..self.options.take()?
-        })
+        let mut options = self.options.take()?;
+        options.is_nested = is_under_lease();
+        Some(options)
     }
 
     fn into_options(mut self) -> Result<Options, Error> {
-        self.begin()
-            .ok_or_else(|| ErrorKind::invalid("the request has already been polled").into())
+        match self.begin() {
+            Some(options) => Ok(options),
+            None => Err(ErrorKind::invalid("the request has already been polled").into()),
+        }
+    }
+}
+
+/// Waits for the guard of a leader.
+async fn win_election(options: &Options) -> Result<LockGuard, Error> {
+    let table = &options.client.table;
+    let waits_forever = options.wait == Some(Wait::FOREVER);
+
+    loop {
+        match lock(options).await {
+            // An address can lead to an unsuitable server for a while, as during a failover. Giving
+            // up would leave the service without a leader.
+            Err(error) if waits_forever && error.is_unsuitable_server() => {}
+            outcome => return outcome,
+        }
+
+        let delay = table.settings.timing.retry(options.ttl);
+        table.pause(delay, options.is_nested).await;
     }
 }
 
 /// Waits for the guard, in its own `tracing` span.
 async fn lock(options: &Options) -> Result<LockGuard, Error> {
-    options
-        .trace("lock")
-        .run(acquire(options), |guard| Some(guard.fencing_token()))
-        .await
+    let token_of = |guard: &LockGuard| Some(guard.fencing_token());
+    options.trace("lock").run(acquire(options), token_of).await
 }
 
+/// Waits for the guard. Repeats a single attempt for as long as `wait_for_servers` allows.
 async fn acquire(options: &Options) -> Result<LockGuard, Error> {
     let since = options.client.table.clock.now();
+
     loop {
+        // The acquisition is dropped before the wait below, which releases its requests.
         let outcome = Acquisition::start(options).await?.guard().await;
-        match outcome {
-            // Box this rare path, so that it does not enlarge the future of every call.
-            Err(error) if Box::pin(options.wait_for_servers(&error, since)).await => {}
-            outcome => return outcome,
+        let error = match outcome {
+            Ok(guard) => return Ok(guard),
+            Err(error) => error,
+        };
+
+        // This rare path is boxed, so that it does not enlarge the future of every call.
+        let may_retry = Box::pin(options.wait_for_servers(&error, since)).await;
+        if !may_retry {
+            return Err(error);
         }
     }
 }

@@ -57,7 +57,7 @@ pub struct Ticket {
     /// `None` once the ticket is spent.
     acquisition: Option<Box<Acquisition>>,
     /// The last known position, which a spent ticket keeps reporting.
-    last: u64,
+    last_position: u64,
     /// The error of a spent ticket.
     spent: Error,
 }
@@ -69,7 +69,7 @@ impl Ticket {
             .error(ErrorKind::invalid("the ticket has already been used"));
         Self {
             acquisition: Some(Box::new(acquisition)),
-            last: 0,
+            last_position: 0,
             spent,
         }
     }
@@ -94,24 +94,26 @@ impl Ticket {
     /// Those of the [request](crate::LockRequest#errors). Once the ticket has returned a guard or
     /// an error, it is spent, and further calls fail with [`ErrorKind::InvalidArgument`].
     pub async fn acquire(&mut self) -> Result<LockGuard, Error> {
-        let acquisition = self
-            .acquisition
-            .as_mut()
-            .ok_or_else(|| self.spent.clone())?;
-        let call = acquisition.options().trace("acquire");
-        let outcome = call
-            .run(acquisition.guard(), |guard| Some(guard.fencing_token()))
-            .await;
-        self.last = self.position();
+        let Some(acquisition) = &mut self.acquisition else {
+            return Err(self.spent.clone());
+        };
+
+        // If this future is dropped here, the acquisition keeps the place (C2).
+        let span = acquisition.options().trace("acquire");
+        let token_of = |guard: &LockGuard| Some(guard.fencing_token());
+        let outcome = span.run(acquisition.guard(), token_of).await;
+
+        self.last_position = self.position();
         self.acquisition = None;
         outcome
     }
 
     /// How many waiters are ahead, as last reported by the nodes; 0 means next.
     pub fn position(&self) -> u64 {
-        self.entry().map_or(self.last, |entry| {
-            entry.look(|request, _| request.position())
-        })
+        match self.entry() {
+            Some(entry) => entry.look(|request, _| request.position()),
+            None => self.last_position,
+        }
     }
 
     /// Returns a stream of the current position and every change, until the ticket is used or given
@@ -125,8 +127,12 @@ impl Ticket {
             return Positions(stream::empty().boxed());
         };
         entry.update(|request, _| request.follow());
-        let start = (entry.watch(), None);
-        Positions(stream::unfold(start, next_position).fuse().boxed())
+
+        let follower = Follower {
+            watch: entry.watch(),
+            last_position: None,
+        };
+        Positions(stream::unfold(follower, Follower::next).fuse().boxed())
     }
 
     /// Leaves the queue, and waits until a quorum of the nodes has confirmed.
@@ -147,10 +153,19 @@ impl Ticket {
     }
 }
 
-/// One step of the `positions` stream: returns the next position and the new stream state.
-async fn next_position((watch, last): (Watch, Option<u64>)) -> Option<(u64, (Watch, Option<u64>))> {
-    let position = watch.next_position(last).await?;
-    Some((position, (watch, Some(position))))
+/// The state of a [`Positions`] stream.
+struct Follower {
+    watch: Watch,
+    last_position: Option<u64>,
+}
+
+impl Follower {
+    /// Waits for the next position, and returns it with the stream's new state.
+    async fn next(mut self) -> Option<(u64, Self)> {
+        let position = self.watch.next_position(self.last_position).await?;
+        self.last_position = Some(position);
+        Some((position, self))
+    }
 }
 
 impl fmt::Debug for Ticket {
