@@ -114,8 +114,11 @@ pub enum Recovery {
     /// All clients have checked in, and the pause has ended early.
     Early,
     /// The clients with these [names](crate::Builder::client_name) have not checked in. At most
-    /// five are listed. With none, the new primary's clock is still behind the old one's.
+    /// five are listed.
     Awaiting(Vec<String>),
+    /// All clients have checked in, but the new primary's clock is still behind the old one's, so
+    /// fencing tokens would fall.
+    ClockBehind,
     /// No client was connected to the old primary, as far as the new one knows.
     NoClients,
     /// The new primary has no complete list of the clients. It may have restarted, or the old
@@ -130,7 +133,7 @@ impl fmt::Display for Recovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Early => f.write_str("all clients checked in"),
-            Self::Awaiting(names) if names.is_empty() => {
+            Self::ClockBehind => {
                 f.write_str("all clients checked in, but the new primary's clock is behind")
             }
             Self::Awaiting(names) => write!(f, "no check-in from {}", names.join(", ")),

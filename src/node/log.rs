@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    failover::{TermState, member::Objection},
+    failover::{Objection, TermState},
     session::Session,
     timing::CONNECT,
 };

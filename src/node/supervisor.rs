@@ -15,7 +15,7 @@ use super::{
     context::Context,
     discovery::Discovery,
     error,
-    failover::{Leaving, Primary, Task, TermState, member::Member},
+    failover::{Leaving, Member, Primary, Task, TermState},
     history::KnownServers,
     log::NodeLog,
     timing::{

@@ -531,8 +531,11 @@ pub(crate) fn node_lost(node: &str, cause: SessionEnd, in_a_row: u32, news: bool
 /// this client does not check in.
 pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objection: Option<&str>) {
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
-    let is_quick =
-        objection.is_none() && matches!(recovery, Recovery::Awaiting(_) | Recovery::Early);
+    let is_quick = objection.is_none()
+        && matches!(
+            recovery,
+            Recovery::Awaiting(_) | Recovery::ClockBehind | Recovery::Early
+        );
     let expected = if is_quick {
         "about a second, once all clients have checked in"
     } else {

@@ -13,8 +13,8 @@ use stateright::{Checker, Model, Property};
 
 use crate::{
     node::failover::{
-        member::{self, Inheritance, Objection, takeover},
         record::TermCause,
+        takeover::{Inheritance, Objection, Server as TermServer, takeover},
         timing::TermTiming,
     },
     proto::time::Time,
@@ -161,7 +161,7 @@ impl Failovers {
     }
 
     /// A server that has `started` at that time, as the shipping code sees it.
-    fn server(&self, started: Time) -> member::Server {
+    fn server(&self, started: Time) -> TermServer {
         let (grace, delay, entry_ttl) =
             (duration(GRACE), duration(self.delay), duration(ENTRY_TTL));
         let timing = TermTiming {
@@ -171,7 +171,7 @@ impl Failovers {
             entry_ttl,
             ..TermTiming::default()
         };
-        member::Server {
+        TermServer {
             timing,
             drift: 0.0,
             started,
@@ -209,14 +209,14 @@ impl Failovers {
     fn checks_in(&self, vouched: u8, inherited: u8, age: Ticks, source: Source) -> bool {
         let has = |objection| self.has(Rule::Objection(objection));
         let copy = Inheritance {
-            vouched: if has(Objection::UnknownMember) {
+            vouched_serial: if has(Objection::UnknownMember) {
                 vouched.into()
             } else {
                 0
             },
-            inherited: inherited.into(),
-            refreshed: now().minus(duration(if has(Objection::LongOutage) { age } else { 0 })),
-            begins: now().plus(duration(self.delay)),
+            inherited_serial: inherited.into(),
+            prolonged_at: now().minus(duration(if has(Objection::LongOutage) { age } else { 0 })),
+            begins_at: now().plus(duration(self.delay)),
         };
         let has_restarted = source == Source::Snapshot && has(Objection::Restart);
         Objection::of(

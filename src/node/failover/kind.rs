@@ -39,60 +39,78 @@ pub(super) struct Evidence<'a> {
     pub(super) incarnation: Incarnation,
 }
 
+impl Evidence<'_> {
+    /// Whether the server is or was in a group, and shows enough of its replication to have terms.
+    fn shows_group(self) -> bool {
+        let Some(replication) = self.replication else {
+            return false;
+        };
+
+        // A replica leaves a backlog behind, and a term record outlasts a restart.
+        self.is_in_group || replication.has_peers() || replication.has_backlog || self.has_record
+    }
+}
+
 impl Kind {
-    /// Fails for a supplied connection to a server with replicas.
+    /// Classifies a server. Fails for a supplied connection to a server with replicas.
     pub(super) fn of(
         evidence: Evidence<'_>,
         settings: &Settings,
         now: Time,
     ) -> Result<Self, Cause> {
-        let Evidence {
-            is_supplied,
-            is_in_group,
-            replication,
-            has_record,
-            incarnation,
-        } = evidence;
-        // A replica leaves a backlog, and a term record outlasts a restart. But a backup leaves
-        // both as well, so they are no reason to refuse a supplied connection.
-        let has_terms =
-            |it: &Replication| it.has_peers() || it.has_backlog || has_record || is_in_group;
-        let (timing, until) = (&settings.timing, incarnation.latest_start.plus(YOUNG));
-        let is_young = now < until
-            && incarnation.may_have_restarted(timing)
-            && !timing.restart_grace.is_zero();
-        Ok(match replication {
-            Some(replication) if is_supplied && replication.has_peers() => {
+        if evidence.is_supplied {
+            // A backup leaves a backlog and a term record too, so only replicas are a reason to refuse.
+            if evidence.replication.is_some_and(Replication::has_peers) {
                 return Err(error::unsupported(
-                    "the server has replicas, and a supplied connection cannot follow a failover safely (pass its URL instead)",
+                    "the server has replicas, and a supplied connection cannot follow a failover \
+                     safely (pass its URL instead)",
                 ));
             }
-            _ if is_supplied => Self::Supplied,
-            Some(replication) if has_terms(replication) && settings.is_observer => Self::Observer,
-            Some(replication) if has_terms(replication) => Self::Member,
-            // A look-up could not tell a server without a run id from another.
-            _ if is_young && incarnation.id != 0 => Self::Young { until },
-            _ => Self::Lone,
-        })
+            return Ok(Self::Supplied);
+        }
+
+        if evidence.shows_group() {
+            return Ok(if settings.is_observer {
+                Self::Observer
+            } else {
+                Self::Member
+            });
+        }
+
+        // Without a grace, the user has accepted what a restart may do.
+        let incarnation = evidence.incarnation;
+        let timing = &settings.timing;
+        let may_have_restarted =
+            incarnation.may_have_restarted(timing) && !timing.restart_grace.is_zero();
+
+        // A look-up could not tell a server without a run id from another.
+        let has_run_id = incarnation.id != 0;
+
+        let until = incarnation.latest_start.plus(YOUNG);
+        if now < until && may_have_restarted && has_run_id {
+            return Ok(Self::Young { until });
+        }
+        Ok(Self::Lone)
     }
 
     pub(super) fn has_terms(self) -> bool {
         matches!(self, Self::Member | Self::Observer)
     }
 
-    /// Whether the server's replies need a primary lease, if a look-up last `confirmed` it then. An
-    /// address may move while look-ups fail, so time alone does not make a young server a lone one.
-    pub(super) fn needs_primary_lease(self, confirmed: Time) -> bool {
+    /// Whether the server's replies need a primary lease, if a look-up last confirmed it at
+    /// `confirmed_at`. An address may move while look-ups fail, so time alone does not make a young
+    /// server a lone one.
+    pub(super) fn needs_primary_lease(self, confirmed_at: Time) -> bool {
         match self {
             Self::Supplied | Self::Lone => false,
-            Self::Young { until } => confirmed <= until,
+            Self::Young { until } => confirmed_at <= until,
             Self::Member | Self::Observer => true,
         }
     }
 
     /// Whether a server without terms has got a replica since, so that it is of another kind now.
     pub(super) fn is_outdated_by(self, replication: &Replication) -> bool {
-        replication.has_peers() || replication.has_backlog && self != Self::Supplied
+        replication.has_peers() || (replication.has_backlog && self != Self::Supplied)
     }
 }
 
@@ -102,150 +120,111 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn s9_any_sign_of_a_group_gives_a_server_terms_and_a_young_one_needs_look_ups() {
-        let (now, alone) = (Time::ORIGIN.plus(2 * YOUNG), Replication::default());
-        let promoted = Replication {
-            former_id: Some("a".to_owned()),
-            ..alone.clone()
-        };
-        let backed_up = Replication {
-            has_backlog: true,
-            ..alone.clone()
-        };
-        let started = |at| Incarnation {
-            id: 1,
-            earliest_start: at,
-            latest_start: at,
-            has_uptime: true,
-        };
-        let old = Evidence {
+    const NOW: Duration = YOUNG.saturating_mul(2);
+
+    /// A server without replicas, which started this long after the clock's origin.
+    fn server(started: Duration, replication: &Replication) -> Evidence<'_> {
+        let start = Time::ORIGIN.plus(started);
+        Evidence {
             is_supplied: false,
             is_in_group: false,
-            replication: Some(&alone),
+            replication: Some(replication),
             has_record: false,
-            incarnation: started(Time::ORIGIN),
-        };
-        let young = Evidence {
-            incarnation: started(now),
-            ..old
-        };
-        let ageless = Evidence {
             incarnation: Incarnation {
-                has_uptime: false,
-                ..started(now)
+                id: 1,
+                earliest_start: start,
+                latest_start: start,
+                has_uptime: true,
             },
-            ..old
-        };
+        }
+    }
+
+    fn kind_with(evidence: Evidence<'_>, change: fn(&mut Settings)) -> Option<Kind> {
+        let mut settings = Settings::default();
+        change(&mut settings);
+        Kind::of(evidence, &settings, Time::ORIGIN.plus(NOW)).ok()
+    }
+
+    fn kind(evidence: Evidence<'_>) -> Option<Kind> {
+        kind_with(evidence, |_| {})
+    }
+
+    fn promoted() -> Replication {
+        Replication {
+            former_id: Some("a".to_owned()),
+            ..Replication::default()
+        }
+    }
+
+    fn backed_up() -> Replication {
+        Replication {
+            has_backlog: true,
+            ..Replication::default()
+        }
+    }
+
+    fn trust_cold_start(settings: &mut Settings) {
+        settings.timing.wait_after_cold_start = Some(false);
+    }
+
+    #[test]
+    fn s9_a_lone_server_needs_look_ups_while_it_may_have_just_restarted() {
+        let alone = Replication::default();
+        let young = server(NOW, &alone);
         let watched = Some(Kind::Young {
-            until: now.plus(YOUNG),
+            until: Time::ORIGIN.plus(NOW + YOUNG),
         });
 
-        type Set = fn(&mut Settings);
-        let usual: Set = |_| {};
-        let cases: [(Evidence<'_>, Set, Option<Kind>); 15] = [
-            (old, usual, Some(Kind::Lone)),
-            (young, usual, watched),
-            (
-                young,
-                |it| it.timing.wait_after_cold_start = Some(false),
-                Some(Kind::Lone),
-            ),
-            (
-                young,
-                |it| it.timing.restart_grace = Duration::ZERO,
-                Some(Kind::Lone),
-            ),
-            (ageless, usual, Some(Kind::Lone)),
-            (
-                ageless,
-                |it| it.timing.wait_after_cold_start = Some(true),
-                watched,
-            ),
-            (
-                Evidence {
-                    replication: Some(&promoted),
-                    ..old
-                },
-                usual,
-                Some(Kind::Member),
-            ),
-            (
-                Evidence {
-                    replication: Some(&backed_up),
-                    ..old
-                },
-                usual,
-                Some(Kind::Member),
-            ),
-            (
-                Evidence {
-                    is_in_group: true,
-                    ..old
-                },
-                usual,
-                Some(Kind::Member),
-            ),
-            (
-                Evidence {
-                    has_record: true,
-                    ..young
-                },
-                |it| it.timing.wait_after_cold_start = Some(false),
-                Some(Kind::Member),
-            ),
-            (
-                Evidence {
-                    has_record: true,
-                    ..old
-                },
-                |it| it.is_observer = true,
-                Some(Kind::Observer),
-            ),
-            (
-                Evidence {
-                    is_in_group: true,
-                    replication: None,
-                    ..old
-                },
-                usual,
-                Some(Kind::Lone),
-            ),
-            (
-                Evidence {
-                    is_supplied: true,
-                    ..young
-                },
-                usual,
-                Some(Kind::Supplied),
-            ),
-            (
-                Evidence {
-                    is_supplied: true,
-                    replication: Some(&backed_up),
-                    ..old
-                },
-                usual,
-                Some(Kind::Supplied),
-            ),
-            (
-                Evidence {
-                    is_supplied: true,
-                    replication: Some(&promoted),
-                    ..old
-                },
-                usual,
-                None,
-            ),
-        ];
-        for (evidence, set, expected) in cases {
-            let mut settings = Settings::default();
-            set(&mut settings);
-            assert_eq!(
-                Kind::of(evidence, &settings, now).ok(),
-                expected,
-                "{evidence:?}"
-            );
-        }
+        assert_eq!(kind(server(Duration::ZERO, &alone)), Some(Kind::Lone));
+        assert_eq!(kind(young), watched);
+        assert_eq!(kind_with(young, trust_cold_start), Some(Kind::Lone));
+        let no_grace = |settings: &mut Settings| settings.timing.restart_grace = Duration::ZERO;
+        assert_eq!(kind_with(young, no_grace), Some(Kind::Lone));
+
+        let mut ageless = young;
+        ageless.incarnation.has_uptime = false;
+        let wait = |settings: &mut Settings| settings.timing.wait_after_cold_start = Some(true);
+        assert_eq!(kind(ageless), Some(Kind::Lone));
+        assert_eq!(kind_with(ageless, wait), watched);
+    }
+
+    #[test]
+    fn s9_any_sign_of_a_group_gives_a_server_terms() {
+        let alone = Replication::default();
+        assert_eq!(
+            kind(server(Duration::ZERO, &promoted())),
+            Some(Kind::Member)
+        );
+        assert_eq!(
+            kind(server(Duration::ZERO, &backed_up())),
+            Some(Kind::Member)
+        );
+
+        let mut with_record = server(NOW, &alone);
+        with_record.has_record = true;
+        let observe = |settings: &mut Settings| settings.is_observer = true;
+        assert_eq!(kind_with(with_record, trust_cold_start), Some(Kind::Member));
+        assert_eq!(kind_with(with_record, observe), Some(Kind::Observer));
+
+        let mut in_group = server(Duration::ZERO, &alone);
+        in_group.is_in_group = true;
+        assert_eq!(kind(in_group), Some(Kind::Member));
+
+        // Terms need the server's replication ids.
+        in_group.replication = None;
+        assert_eq!(kind(in_group), Some(Kind::Lone));
+    }
+
+    #[test]
+    fn s9_a_supplied_connection_is_refused_only_for_replicas() {
+        let supplied = |replication: Replication| {
+            let mut evidence = server(NOW, &replication);
+            evidence.is_supplied = true;
+            kind(evidence)
+        };
+
+        assert_eq!(supplied(Replication::default()), Some(Kind::Supplied));
+        assert_eq!(supplied(backed_up()), Some(Kind::Supplied));
+        assert_eq!(supplied(promoted()), None);
     }
 }

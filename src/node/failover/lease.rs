@@ -27,13 +27,13 @@ pub(super) struct Confirmation {
     /// How long the primary lease lasts.
     duration: Duration,
     /// The last moment at which the server is known to have had no successor.
-    pub(super) confirmed: Time,
-    /// When a member sent the last refresh that found its entry. The entry must outlast every vote.
-    refreshed: Time,
+    pub(super) confirmed_at: Time,
+    /// When a member sent the last refresh that found its entry.
+    refreshed_at: Time,
     /// When the last call was made.
-    pub(super) used: Time,
+    pub(super) used_at: Time,
     /// Why the last look-up failed.
-    failure: Option<Cause>,
+    look_up_failure: Option<Cause>,
     /// Why the last refresh failed.
     refresh_failure: Option<Cause>,
 }
@@ -41,7 +41,19 @@ pub(super) struct Confirmation {
 impl Confirmation {
     /// Whether a message that has arrived at `received` counts.
     pub(super) fn covers(&self, received: Time) -> bool {
-        received < self.as_of().plus(self.duration)
+        let Some(kind) = self.kind else {
+            return false;
+        };
+        if !kind.needs_primary_lease(self.confirmed_at) {
+            return true;
+        }
+
+        // A member also needs a recent refresh, so that its entry outlasts every vote.
+        let mut as_of = self.confirmed_at;
+        if kind == Kind::Member {
+            as_of = as_of.min(self.refreshed_at);
+        }
+        received < as_of.plus(self.duration)
     }
 
     /// What keeps the primary lease from being renewed, if anything is known to.
@@ -50,24 +62,19 @@ impl Confirmation {
         if let Some(failure) = &self.refresh_failure {
             return Some(failure.clone().into_outage());
         }
-        if now < self.confirmed.plus(self.duration) {
+        if now < self.confirmed_at.plus(self.duration) {
             return None;
         }
-        let failure = self.failure.clone().map(Box::new);
-        Some(failure.map_or(Down::SlowLookUps, Down::Unconfirmed).into())
+
+        let obstacle = match &self.look_up_failure {
+            Some(failure) => Down::Unconfirmed(Box::new(failure.clone())),
+            None => Down::SlowLookUps,
+        };
+        Some(obstacle.into())
     }
 
     pub(super) fn is_idle(&self, now: Time) -> bool {
-        now.since(self.used) >= IDLE
-    }
-
-    fn as_of(&self) -> Time {
-        match self.kind {
-            None => Time::ORIGIN,
-            Some(Kind::Member) => self.confirmed.min(self.refreshed),
-            Some(kind) if kind.needs_primary_lease(self.confirmed) => self.confirmed,
-            Some(_) => Time::NEVER,
-        }
+        now.since(self.used_at) >= IDLE
     }
 }
 
@@ -87,14 +94,13 @@ impl PrimaryLease {
         }
     }
 
-    /// Starts the primary lease of a server that a look-up begun at `asked` has found.
-    pub(super) fn start(&self, kind: Kind, duration: Duration, asked: Time) {
-        let (kind, used) = (Some(kind), self.clock.now());
+    /// Starts the primary lease of a server that a look-up begun at `asked_at` has found.
+    pub(super) fn start(&self, kind: Kind, duration: Duration, asked_at: Time) {
         self.state.send_replace(Confirmation {
-            kind,
+            kind: Some(kind),
             duration,
-            confirmed: asked,
-            used,
+            confirmed_at: asked_at,
+            used_at: self.clock.now(),
             ..Confirmation::default()
         });
     }
@@ -106,22 +112,28 @@ impl PrimaryLease {
     /// Notes that a call is being made, so that the primary lease is kept fresh.
     pub(super) fn need(&self) {
         let now = self.clock.now();
-        self.state
-            .send_if_modified(|state| now.since(std::mem::replace(&mut state.used, now)) >= IDLE);
+
+        // The background task has to plan anew only if the client was idle.
+        self.state.send_if_modified(|state| {
+            let was_idle = state.is_idle(now);
+            state.used_at = now;
+            was_idle
+        });
     }
 
-    /// Notes that a look-up begun at `as_of` has reached the server.
-    pub(super) fn confirm(&self, as_of: Time) {
+    /// Notes that a look-up begun at `began_at` has reached the server.
+    pub(super) fn confirm(&self, began_at: Time) {
         self.state.send_modify(|state| {
-            if as_of > state.confirmed {
-                (state.confirmed, state.failure) = (as_of, None);
+            if began_at > state.confirmed_at {
+                state.confirmed_at = began_at;
+                state.look_up_failure = None;
             }
         });
     }
 
-    /// Notes that a refresh of the term record, sent at `sent`, has found the client's entry.
-    pub(super) fn refresh(&self, sent: Time) {
-        self.state.send_modify(|state| state.refreshed = sent);
+    /// Notes that a refresh of the term record, sent at `sent_at`, has found the client's entry.
+    pub(super) fn refresh(&self, sent_at: Time) {
+        self.state.send_modify(|state| state.refreshed_at = sent_at);
     }
 
     /// Notes whether a refresh has failed, and why. This wakes nobody, since it covers no reply.
@@ -134,7 +146,8 @@ impl PrimaryLease {
 
     /// Notes why a look-up has failed.
     pub(super) fn fail(&self, error: Cause) {
-        self.state.send_modify(|state| state.failure = Some(error));
+        self.state
+            .send_modify(|state| state.look_up_failure = Some(error));
     }
 
     /// Waits until `is_met`.
@@ -163,14 +176,14 @@ impl PrimaryLease {
     /// Whether the attempts to confirm the primary are failing. An idle client lets its primary
     /// lease lapse for a while.
     pub(super) fn is_stale(&self) -> bool {
-        !self.get().covers(self.clock.now().minus(IDLE_SHARED_AGE))
+        let a_while_ago = self.clock.now().minus(IDLE_SHARED_AGE);
+        !self.get().covers(a_while_ago)
     }
 
     /// The error for a reply that no confirmation covers.
     pub(super) fn error(&self) -> Cause {
-        self.get()
-            .obstacle(self.clock.now())
-            .unwrap_or(Down::SlowLookUps.into())
+        let obstacle = self.get().obstacle(self.clock.now());
+        obstacle.unwrap_or(Down::SlowLookUps.into())
     }
 }
 
@@ -181,26 +194,27 @@ mod tests {
     #[test]
     fn s9_a_reply_counts_only_soon_after_a_look_up_and_after_a_members_refresh() {
         let at = |seconds| Time::ORIGIN.plus(Duration::from_secs(seconds));
-        let until = |seconds: u64| at(seconds + 3);
-        for (kind, refreshed, end) in [
-            (Kind::Member, 11, until(10)),
-            (Kind::Member, 8, until(8)),
-            (Kind::Observer, 0, until(10)),
-            (Kind::Young { until: at(10) }, 0, until(10)),
-            (Kind::Young { until: at(9) }, 0, Time::NEVER),
-            (Kind::Lone, 0, Time::NEVER),
+        let nanosecond = Duration::from_nanos(1);
+
+        for (kind, refreshed_at, end) in [
+            (Kind::Member, at(11), Some(at(13))),
+            (Kind::Member, at(8), Some(at(11))),
+            (Kind::Observer, at(0), Some(at(13))),
+            (Kind::Young { until: at(10) }, at(0), Some(at(13))),
+            (Kind::Young { until: at(9) }, at(0), None),
+            (Kind::Lone, at(0), None),
         ] {
             let state = Confirmation {
                 kind: Some(kind),
                 duration: Duration::from_secs(3),
-                confirmed: at(10),
-                refreshed: at(refreshed),
+                confirmed_at: at(10),
+                refreshed_at,
                 ..Confirmation::default()
             };
-            assert!(
-                state.covers(end.minus(Duration::from_nanos(1))) && !state.covers(end),
-                "{kind:?}"
-            );
+
+            let last_moment = end.unwrap_or(Time::NEVER).minus(nanosecond);
+            assert!(state.covers(last_moment), "{kind:?}");
+            assert!(end.is_none_or(|end| !state.covers(end)), "{kind:?}");
         }
     }
 }

@@ -12,25 +12,34 @@ use super::{
 };
 use crate::{
     error::Cause,
-    node::{context::Context, discovery::Discovery, handshake, session::Session},
+    node::{
+        context::Context, discovery::Discovery, handshake, session::Session, transport::Connection,
+    },
     proto::time::Time,
 };
 
-/// When the next look-up is due, if the last one began at `last`. `jitter` is a random part of
-/// [`LONE_LOOK_UP`].
+/// When the next look-up is due, if the last one began at `last_began_at`. `jitter` is a random part
+/// of [`LONE_LOOK_UP`].
 pub(super) fn due(
     kind: Kind,
     state: &Confirmation,
-    last: Time,
+    last_began_at: Time,
     jitter: Duration,
     now: Time,
 ) -> Time {
-    match kind {
-        Kind::Supplied => Time::NEVER,
-        _ if !kind.needs_primary_lease(state.confirmed) => last.plus(LONE_LOOK_UP + jitter),
-        _ if state.is_idle(now) => state.confirmed.plus(IDLE_LOOK_UP_AGE),
-        _ => state.confirmed.plus(LOOK_UP_AGE),
+    if kind == Kind::Supplied {
+        return Time::NEVER;
     }
+    if !kind.needs_primary_lease(state.confirmed_at) {
+        return last_began_at.plus(LONE_LOOK_UP + jitter);
+    }
+
+    let longest_age = if state.is_idle(now) {
+        IDLE_LOOK_UP_AGE
+    } else {
+        LOOK_UP_AGE
+    };
+    state.confirmed_at.plus(longest_age)
 }
 
 /// Looks the primary up, and returns whether it is still the server of `session`.
@@ -43,25 +52,37 @@ pub(super) async fn finds(
     if endpoint.identity() != session.endpoint.identity() {
         return Ok(false);
     }
+
+    // Sentinels and shards usually name the process as well.
     if let Some(is_same) = endpoint.is_process(session.found.process.as_deref()) {
         return Ok(is_same);
     }
+
+    // Otherwise only a new connection shows where the address leads.
     let limit = endpoint.connect_timeout(context);
     let connection = endpoint.open(context).await?;
-    let is_same = async {
-        let found = handshake::run_id(&connection).await?;
-        let is_another = found
-            .zip(session.found.run_id.as_ref())
-            .is_some_and(|(found, own)| found != *own);
-        // Only a server that can be a node takes the place of this one.
-        if is_another {
-            handshake::handshake(&connection, context, false).await?;
-        }
-        Ok(!is_another)
+    let outcome = timeout(limit, leads_to(&connection, session, context)).await;
+    outcome.unwrap_or(Err(Cause::TimedOut))
+}
+
+/// Whether a new `connection` leads to the server of `session`, as far as their run ids show.
+async fn leads_to(
+    connection: &Connection,
+    session: &Session,
+    context: &Context,
+) -> Result<bool, Cause> {
+    let run_id = handshake::run_id(connection).await?;
+    let is_another = match (&run_id, &session.found.run_id) {
+        (Some(found), Some(own)) => found != own,
+        _ => false,
     };
-    timeout(limit, is_same)
-        .await
-        .unwrap_or(Err(Cause::TimedOut))
+    if !is_another {
+        return Ok(true);
+    }
+
+    // Only a server that can be a node takes the place of this one.
+    handshake::handshake(connection, context, false).await?;
+    Ok(false)
 }
 
 #[cfg(test)]
@@ -80,7 +101,9 @@ mod tests {
             (Kind::Supplied, 100, Time::NEVER),
         ] {
             let mut state = Confirmation::default();
-            (state.confirmed, state.used) = (at(100), at(used));
+            state.confirmed_at = at(100);
+            state.used_at = at(used);
+
             assert_eq!(
                 due(kind, &state, at(100), Duration::from_secs(7), at(100)),
                 expected,

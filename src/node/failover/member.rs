@@ -9,50 +9,58 @@
 use std::time::Duration;
 
 use super::{
-    record::{MemberEntry, Reading, TermCause},
-    timing::{IDLE_REFRESH, LOOK_UP_AGE, LOOK_UP_GAP, PROLONG, RECHECK, REFRESH, TermTiming},
+    record::{MemberEntry, Reading},
+    replicas::{Acknowledgements, Progress},
+    takeover::{Inheritance, Objection, Server, end_of_delay, takeover_on_joining},
+    timing::{IDLE_REFRESH, LOOK_UP_AGE, LOOK_UP_GAP, PROLONG, RECHECK, REFRESH, SLOW_ADMISSION},
 };
 use crate::{
+    error::{Cause, SessionEnd},
     health::Recovery,
     node::{codec::Invocation, info::Replication},
     proto::{
         nodes::{Takeover, TermInfo},
         time::Time,
-        timing::{as_millis, scaled},
+        timing::{PAUSE, as_millis},
     },
 };
 
 /// A client's membership in one term. It outlasts reconnects to the same primary.
 #[derive(Debug)]
 pub(crate) struct Member {
-    pub(super) id: String,
-    /// When the client joined the term.
-    pub(super) joined: Time,
-    pub(super) info: TermInfo,
-    /// The oldest refresh whose offset the replicas have yet to acknowledge.
-    unacknowledged: Option<Progress>,
+    id: String,
+    joined_at: Time,
+    /// The session over which the client joined the term.
+    first_session: u64,
+    takeover: Option<Takeover>,
     /// What the server last reported.
-    pub(super) reading: Reading,
+    reading: Reading,
+
     admission: Admission,
     /// When the refresh was sent that last prolonged the entry.
-    prolonged: Option<Time>,
-    /// The highest serial that this member has vouched for.
-    pub(super) vouched: u64,
-    /// Until then, a replica that has left may turn out to have been promoted.
-    settles: Time,
-    /// When the member vouches for a newcomer, and when it leaves. Each is fixed once it is due, so
-    /// that a replica that keeps coming and going cannot put it off for ever.
-    vouches: Option<Time>,
-    leaves: Option<Time>,
-    /// The client's id in the previous term, until it has checked in with that id.
-    pub(super) check_in: Option<String>,
-    /// Why the client does not check in, although the term awaits it.
-    pub(super) objection: Option<Objection>,
-    pub(super) takeover: Option<Takeover>,
+    prolonged_at: Option<Time>,
+    check_in: CheckIn,
+
+    /// The highest serial that this member has vouched for. Serials begin at 1.
+    vouched_serial: u64,
+    /// Whether the next refresh is the first to carry that serial.
+    has_just_vouched: bool,
+
+    /// Until then, a replica that this member has seen leave may turn out to have been promoted.
+    settles_at: Time,
+    /// When the member vouches for a newcomer, and when it leaves. Each is fixed once it is wanted,
+    /// so that a replica that keeps coming and going cannot put it off for ever.
+    vouch_at: Option<Time>,
+    leave_at: Option<Time>,
+
+    acknowledgements: Acknowledgements,
+    /// See [`TermInfo::replica_lost`].
+    replica_lost_at: Time,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Admission {
+    /// The client has not yet seen its entry.
     New,
     /// A replica that has acknowledged this offset has the entry.
     Registered {
@@ -61,106 +69,56 @@ enum Admission {
     Admitted,
 }
 
-/// How far the replicas have got, as a refresh has found.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Progress {
-    /// When the refresh was sent.
-    pub(super) sent: Time,
-    /// The primary's offset then, and the lowest that a replica has acknowledged. Replicas that
-    /// have fallen silent are left out.
-    pub(super) offset: u64,
-    pub(super) acknowledged: u64,
-    /// Only a look-up from this time on shows that no replica has been promoted.
-    pub(super) settles: Time,
+/// The member's part in opening its term early.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum CheckIn {
+    /// The term does not await the client, or no longer does.
+    NotAwaited,
+    /// The client checks in with its id from the previous term, once it has restored its votes.
+    Pending {
+        previous_id: String,
+    },
+    Refused(Objection),
 }
 
-/// What a client knows of a server besides its term record.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Server {
-    pub(crate) timing: TermTiming,
-    pub(crate) drift: f64,
-    /// The latest time at which its process can have started.
-    pub(crate) started: Time,
-    /// Since when it has received all commands for the node. This is later than `started` if the
-    /// client has seen it replace another server.
-    pub(crate) serves_since: Time,
+/// What a client reports of a term.
+#[derive(Clone, Debug, Default)]
+pub(in crate::node) struct TermState {
+    /// Empty if the server has no terms, or no client has begun this one.
+    pub(in crate::node) id: String,
+    pub(in crate::node) joined: Time,
+    pub(in crate::node) takeover: Option<Takeover>,
+    /// Set if the term began with a failover.
+    pub(in crate::node) recovery: Option<Recovery>,
+    pub(in crate::node) objection: Option<Objection>,
+    /// Whether the client has yet to check in.
+    pub(in crate::node) is_awaited: bool,
+    /// Set until the client is admitted: by when the entries of all older members will have ended.
+    pub(in crate::node) admitted_by: Option<Time>,
+    /// Set for a member.
+    pub(in crate::node) info: Option<TermInfo>,
 }
 
-/// Why a member refuses to check in. One refusal keeps the term from opening early.
+/// How far a client had got with leaving when it sent a refresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Objection {
-    /// The member has vouched for a client that the copy lacks. That client may have votes.
-    UnknownMember,
-    /// By the end of the takeover delay, a server that does not await this member may have granted
-    /// locks: the old primary after a restart or the entry's end, or another successor.
-    LongOutage,
-    /// The entry is older than the server's process, so the copy may be a snapshot. A snapshot
-    /// lacks members that were admitted because all replicas had them.
-    Restart,
+pub(super) enum Departure {
+    /// The client stays.
+    No,
+    /// The client has no valid vote and wants to leave, but the primary lacks some of its releases.
+    AfterReleases,
+    Ready,
 }
 
-/// What a member and the new primary's copy of the record say about each other.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Inheritance {
-    /// The highest serial that the member has vouched for, and the highest in the copy.
-    pub(crate) vouched: u64,
-    pub(crate) inherited: u64,
-    /// When the member last prolonged the entry that the copy has.
-    pub(crate) refreshed: Time,
-    /// The end of the takeover delay.
-    pub(crate) begins: Time,
-}
-
-impl Objection {
-    pub(crate) fn of(copy: Inheritance, server: &Server) -> Option<Self> {
-        if copy.vouched > copy.inherited {
-            Some(Self::UnknownMember)
-        } else if copy.refreshed.plus(server.timing.restart_grace) < copy.begins {
-            Some(Self::LongOutage)
-        } else if copy.refreshed <= server.started {
-            Some(Self::Restart)
-        } else {
-            None
-        }
-    }
-
-    pub(crate) fn text(self) -> &'static str {
-        match self {
-            Self::UnknownMember => "the new primary does not know all clients",
-            Self::LongOutage => "the outage was too long",
-            Self::Restart => "the server has restarted",
-        }
-    }
-}
-
-/// When the votes of a term count, unless it opens early. Its takeover delay ends at `begins`, and
-/// the client reached it at `joined`. `None` if the grace is off and there was no failover.
-pub(crate) fn takeover(
-    cause: TermCause,
-    begins: Time,
-    joined: Time,
-    server: &Server,
-) -> Option<Takeover> {
-    let TermTiming {
-        delay,
-        grace,
-        restart_grace,
-        ..
-    } = server.timing;
-    // This client may have renewed its votes in another term until it joined. That term's primary
-    // lease must be over before a renewal counts here.
-    let renews_from = joined.plus(delay);
-    let begins = match cause {
-        TermCause::Start if restart_grace.is_zero() => return None,
-        // The client that began the term may not have seen the server replace another.
-        TermCause::Start => begins.max(server.serves_since.plus(delay)),
-        TermCause::Failover => begins,
-    };
-    Some(Takeover {
-        renews_from,
-        opens: begins.plus(grace),
-        is_failover: cause == TermCause::Failover,
-    })
+/// What a member's task does after a refresh.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Tell the driver the state of the term.
+    Report,
+    /// Tell the driver nothing yet.
+    KeepQuiet,
+    /// Find out soon whether the server is still there, and still the primary.
+    CheckServer,
+    End(SessionEnd),
 }
 
 impl Member {
@@ -171,240 +129,310 @@ impl Member {
         reading: Reading,
         server: &Server,
         session_id: u64,
-        id: impl FnOnce() -> String,
+        new_id: impl FnOnce() -> String,
     ) -> Self {
-        let previous = match previous {
+        let check_in = match previous {
             Some(mut same) if same.reading.record.id == reading.record.id => {
                 same.read(reading, server);
                 return same;
             }
-            previous => previous.filter(|_| reading.record.refreshed > 0),
+            Some(previous) => previous.into_check_in(&reading, server),
+            None => CheckIn::NotAwaited,
         };
-        let objection = previous.as_ref().and_then(|previous| {
-            let copy = Inheritance {
-                vouched: previous.vouched,
-                inherited: reading.record.inherited,
-                refreshed: Time::ORIGIN.plus(Duration::from_millis(reading.record.refreshed)),
-                begins: reading.begins(server),
-            };
-            Objection::of(copy, server)
-        });
+
         Self {
-            id: id(),
-            joined: reading.heard,
-            info: TermInfo {
-                first_session: session_id,
-                replicated: Time::ORIGIN,
-                replica_lost: Time::ORIGIN,
-            },
-            unacknowledged: None,
-            admission: Admission::New,
-            prolonged: None,
-            vouched: 0,
-            settles: Time::ORIGIN,
-            vouches: None,
-            leaves: None,
-            check_in: previous
-                .filter(|_| objection.is_none())
-                .map(|previous| previous.id),
-            objection,
-            takeover: reading.takeover(server),
+            id: new_id(),
+            joined_at: reading.heard_at,
+            first_session: session_id,
+            takeover: takeover_on_joining(&reading, server),
             reading,
+            admission: Admission::New,
+            prolonged_at: None,
+            check_in,
+            vouched_serial: 0,
+            has_just_vouched: false,
+            settles_at: Time::ORIGIN,
+            vouch_at: None,
+            leave_at: None,
+            acknowledgements: Acknowledgements::default(),
+            replica_lost_at: Time::ORIGIN,
         }
+    }
+
+    /// Ends this membership, and decides whether its id checks in with the term of `successor`.
+    fn into_check_in(self, successor: &Reading, server: &Server) -> CheckIn {
+        let Some(prolonged_at) = successor.record.prolonged_at else {
+            return CheckIn::NotAwaited;
+        };
+
+        let copy = Inheritance {
+            vouched_serial: self.vouched_serial,
+            inherited_serial: successor.record.inherited_serial,
+            prolonged_at,
+            begins_at: end_of_delay(successor, server),
+        };
+        match Objection::of(copy, server) {
+            Some(objection) => CheckIn::Refused(objection),
+            None => CheckIn::Pending {
+                previous_id: self.id,
+            },
+        }
+    }
+
+    pub(super) fn id(&self) -> &str {
+        &self.id
+    }
+
+    pub(super) fn reading(&self) -> &Reading {
+        &self.reading
     }
 
     pub(super) fn is_admitted(&self) -> bool {
         self.admission == Admission::Admitted
     }
 
-    /// Adds the member's arguments to a refresh that is sent at `sent`. With `max_counter`, the
+    /// Whether the term awaits a check-in that the client will make.
+    fn is_awaited(&self) -> bool {
+        matches!(self.check_in, CheckIn::Pending { .. })
+    }
+
+    fn objection(&self) -> Option<Objection> {
+        match self.check_in {
+            CheckIn::Refused(objection) => Some(objection),
+            _ => None,
+        }
+    }
+
+    /// What the driver and the log need to know.
+    pub(super) fn state(&self, server: &Server) -> TermState {
+        let info = TermInfo {
+            first_session: self.first_session,
+            replicated: self.acknowledgements.replicated_until(),
+            replica_lost: self.replica_lost_at,
+        };
+        let older_entries_end = self.joined_at.plus(server.timing.entry_ttl);
+
+        TermState {
+            id: self.reading.record.id.clone().unwrap_or_default(),
+            joined: self.joined_at,
+            takeover: self.takeover,
+            recovery: self.reading.recovery(),
+            objection: self.objection(),
+            is_awaited: self.is_awaited(),
+            admitted_by: (!self.is_admitted()).then_some(older_entries_end),
+            info: Some(info),
+        }
+    }
+
+    // ---- Refreshes
+
+    /// Adds the term and the member to a call of `term.lua`.
+    pub(super) fn identify(&self, call: Invocation) -> Invocation {
+        call.with("term", &self.reading.record.id)
+            .with("member", &self.id)
+    }
+
+    /// Adds the member's arguments to a refresh that is sent at `sent_at`. With `max_counter`, the
     /// client has restored its votes, and checks in.
     pub(super) fn refresh(
         &self,
         call: Invocation,
-        sent: Time,
+        sent_at: Time,
         max_counter: Option<u64>,
     ) -> Invocation {
-        let objection = |it| {
-            if it == Objection::LongOutage {
-                "late"
-            } else {
-                "unknown"
-            }
-        };
-        call.with("term", &self.reading.record.id)
-            .with("member", &self.id)
-            .with(
-                "sent",
-                self.prolongs(sent)
-                    .then(|| as_millis(sent.since(Time::ORIGIN))),
-            )
-            .with("register", (self.admission == Admission::New).then_some(1))
-            .with("vouched", self.vouched)
-            .with("objection", self.objection.map(objection))
-            .with("check_in", max_counter.and(self.check_in.as_ref()))
-            .with("max_counter", max_counter)
+        let mut call = self.identify(call).with("vouched", self.vouched_serial);
+        if self.prolongs(sent_at) {
+            call = call.with("sent", as_millis(sent_at.since(Time::ORIGIN)));
+        }
+        if self.admission == Admission::New {
+            call = call.with("register", 1);
+        }
+
+        match (&self.check_in, max_counter) {
+            (CheckIn::Pending { previous_id }, Some(max_counter)) => call
+                .with("check_in", previous_id)
+                .with("max_counter", max_counter),
+            (CheckIn::Refused(objection), _) => call.with("objection", objection.recovery()),
+            _ => call,
+        }
     }
 
-    /// Takes the reply to the refresh sent at `sent`. Returns whether the script has found the
+    /// Whether a refresh that is sent at `sent_at` prolongs the member's entry.
+    fn prolongs(&self, sent_at: Time) -> bool {
+        self.prolonged_at
+            .is_none_or(|last| sent_at.since(last) >= PROLONG)
+    }
+
+    /// Takes the reply to the refresh sent at `sent_at`. Returns whether the script has found the
     /// member's entry.
     pub(super) fn handle_refresh(
         &mut self,
         reading: Reading,
-        sent: Time,
-        has_checked_in: bool,
+        sent_at: Time,
+        has_restored_votes: bool,
         server: &Server,
     ) -> bool {
         self.read(reading, server);
-        let Reading {
-            record,
-            replication,
-            heard,
-        } = &self.reading;
-        if matches!(record.entry, MemberEntry::Unknown | MemberEntry::Missing) {
+        if !self.reading.record.has_entry() {
             return false;
         }
-        if self.prolongs(sent) {
-            self.prolonged = Some(sent);
+
+        if self.prolongs(sent_at) {
+            self.prolonged_at = Some(sent_at);
         }
-        self.check_in.take_if(|_| has_checked_in);
-        if self.admission == Admission::New {
-            self.admission = Admission::Registered {
-                offset: replication.offset,
-            };
+        if has_restored_votes && self.is_awaited() {
+            self.check_in = CheckIn::NotAwaited;
         }
-        if record.entry == MemberEntry::Admitted || self.is_on_all_replicas(replication) {
-            self.admission = Admission::Admitted;
-        }
-        let has_newcomer = self.is_admitted() && record.newcomer > self.vouched;
-        self.vouches = has_newcomer.then(|| self.vouches.unwrap_or(self.settles));
-        if self.vouches.take_if(|due| *due <= *heard).is_some() {
-            self.vouched = record.newcomer;
-        }
-        if let (Some(takeover), Recovery::Early) = (&mut self.takeover, &record.recovery) {
-            takeover.opens = takeover.opens.min(*heard);
+        self.advance_admission();
+        self.vouch();
+
+        if self.reading.record.recovery == Recovery::Early
+            && let Some(takeover) = &mut self.takeover
+        {
+            takeover.opens = takeover.opens.min(self.reading.heard_at);
         }
         true
     }
 
-    /// Whether a member without votes leaves now. A refresh must just have found its entry.
-    pub(super) fn may_leave(&mut self) -> bool {
-        *self.leaves.get_or_insert(self.settles) <= self.reading.heard
+    /// Admits the member if the script has done so, or if all replicas have its entry.
+    fn advance_admission(&mut self) {
+        if self.admission == Admission::New {
+            let offset = self.reading.replication.offset;
+            self.admission = Admission::Registered { offset };
+        }
+
+        if self.reading.record.entry == Some(MemberEntry::Admitted) || self.is_on_all_replicas() {
+            self.admission = Admission::Admitted;
+        }
     }
 
-    /// What the refresh sent at `sent` has found. The record also shows replicas that left before
-    /// this client joined.
-    pub(super) fn progress(&self, sent: Time, server: &Server) -> Progress {
-        let Reading {
-            heard,
-            record,
-            replication,
-        } = &self.reading;
-        let steady_for = Duration::from_millis(record.now.abs_diff(record.reattached));
-        let recorded = server
-            .timing
-            .unsettled
-            .checked_sub(steady_for)
-            .map(|rest| heard.plus(rest));
-        let offsets = replication
-            .replicas
-            .iter()
-            .filter(|it| it.is_heard)
-            .map(|it| it.offset);
-        // A replica may have fallen silent just before this client joined.
-        let is_silent = replication.heard_replicas() < replication.replicas.len();
-        let noticed = if is_silent {
-            self.joined.plus(server.timing.unsettled)
-        } else {
-            Time::ORIGIN
+    /// Whether every replica whose copy could open early has the member's entry.
+    fn is_on_all_replicas(&self) -> bool {
+        let Admission::Registered { offset } = self.admission else {
+            return false;
         };
-        Progress {
-            sent,
-            offset: replication.offset,
-            acknowledged: offsets.min().unwrap_or(u64::MAX),
-            settles: recorded.unwrap_or_default().max(noticed).max(self.settles),
-        }
-    }
-
-    /// Advances [`TermInfo::replicated`] by what a refresh has found. A look-up last
-    /// confirmed the primary at `confirmed`.
-    pub(super) fn note_progress(&mut self, progress: Progress, confirmed: Time, server: &Server) {
-        let replica_lost = progress.settles.minus(server.timing.unsettled);
-        self.info.replica_lost = self.info.replica_lost.max(replica_lost);
-        let oldest = *self.unacknowledged.get_or_insert(progress);
-
-        // `acknowledged` leaves out a replica that has just left, and that one may be the successor.
-        if confirmed < progress.settles {
-            return;
-        }
-        if progress.acknowledged >= progress.offset {
-            self.info.replicated = progress.sent;
-            self.unacknowledged = None;
-        } else if progress.acknowledged >= oldest.offset {
-            self.info.replicated = oldest.sent;
-            self.unacknowledged = Some(progress);
-        }
-    }
-
-    /// Whether the last refresh calls for a look-up.
-    pub(super) fn must_look_up(&self) -> bool {
-        self.reading.record.looks_up || self.is_unsettled() && self.reading.age() > LOOK_UP_AGE / 2
-    }
-
-    /// Takes a reading of the replicas, and notes if one has left or fallen silent since the last.
-    pub(super) fn read_replicas(&mut self, now: Replication, heard: Time, server: &Server) {
-        let before = &self.reading.replication;
-        if now.replicas.len() < before.replicas.len()
-            || now.heard_replicas() < before.heard_replicas()
-        {
-            self.settles = heard.plus(server.timing.unsettled);
-        }
-        self.reading.replication = now;
-    }
-
-    fn read(
-        &mut self,
-        Reading {
-            heard,
+        let Reading {
             record,
             replication,
-        }: Reading,
-        server: &Server,
-    ) {
-        self.read_replicas(replication, heard, server);
-        (self.reading.heard, self.reading.record) = (heard, record);
+            ..
+        } = &self.reading;
+
+        // A replica that left more than an entry ttl ago has a copy that all members object to. So
+        // if none has come or gone for that long, only the present ones matter.
+        let is_steady = record.steady_attachments.is_some()
+            && record.steady_attachments == replication.attachments;
+        is_steady && replication.has_spread(offset)
     }
 
-    fn is_unsettled(&self) -> bool {
-        self.reading.heard < self.settles
+    /// Vouches for the newest member, once no failover can be under way. An earlier vouch could be
+    /// missing from the successor's copy, which would cause the full pause.
+    fn vouch(&mut self) {
+        let newcomer_serial = self.reading.record.newcomer_serial;
+        let serial = match newcomer_serial {
+            Some(serial) if self.is_admitted() && serial > self.vouched_serial => serial,
+            _ => {
+                self.vouch_at = None;
+                return;
+            }
+        };
+
+        let vouch_at = *self.vouch_at.get_or_insert(self.settles_at);
+        if vouch_at <= self.reading.heard_at {
+            self.vouch_at = None;
+            self.vouched_serial = serial;
+            self.has_just_vouched = true;
+        }
     }
 
-    fn prolongs(&self, sent: Time) -> bool {
-        self.prolonged
-            .is_none_or(|last| sent.since(last) >= PROLONG)
+    /// Prepares the next refresh, and returns how far the client has got with leaving.
+    /// `has_released` says that the primary has confirmed all its releases.
+    pub(super) fn begin_refresh(&mut self, wants_to_leave: bool, has_released: bool) -> Departure {
+        self.has_just_vouched = false;
+        if !wants_to_leave {
+            return Departure::No;
+        }
+
+        // A client that is not admitted cannot send its releases, and must not wait to do so.
+        let can_release = self.is_admitted() || self.is_awaited();
+        if has_released || !can_release {
+            Departure::Ready
+        } else {
+            Departure::AfterReleases
+        }
     }
 
-    /// Whether every replica whose copy could open early has the member's entry. A replica that
-    /// left more than an entry's ttl ago has a copy that all members object to.
-    fn is_on_all_replicas(&self, replication: &Replication) -> bool {
-        replication.attachments.as_ref() == Some(&self.reading.record.steady_attachments)
-            && matches!(self.admission, Admission::Registered { offset } if replication.has_spread(offset))
+    /// Decides what follows from the `outcome` of a refresh, whose reply `handle_refresh` has taken.
+    pub(super) fn on_refresh(
+        &mut self,
+        outcome: Result<(), &Cause>,
+        departure: Departure,
+        now: Time,
+    ) -> Action {
+        if let Err(cause) = outcome {
+            return self.on_failed_refresh(cause);
+        }
+
+        // A successor may have opened without this client, so its votes must stop counting.
+        if self.reading.record.entry == Some(MemberEntry::Missing) {
+            return Action::End(SessionEnd::Expelled);
+        }
+
+        // A successor would await in vain a client that left during the failover.
+        if departure != Departure::No && self.reading.record.has_entry() {
+            let leave_at = *self.leave_at.get_or_insert(self.settles_at);
+            if departure == Departure::Ready && leave_at <= self.reading.heard_at {
+                return Action::End(SessionEnd::Left);
+            }
+        }
+
+        // An admission usually takes milliseconds, and until then the node counts as connecting.
+        if !self.is_admitted() && now.since(self.joined_at) < SLOW_ADMISSION {
+            return Action::KeepQuiet;
+        }
+        Action::Report
     }
 
-    /// How long the client waits after the refresh sent at `sent`, which `vouched` for that serial.
-    pub(super) fn interval(&self, sent: Time, vouched: u64, is_idle: bool) -> Duration {
+    fn on_failed_refresh(&self, cause: &Cause) -> Action {
+        if cause.is_deposed() {
+            return Action::End(SessionEnd::Deposed);
+        }
+
+        match cause {
+            // Later replies may belong to other calls, and no caller would notice.
+            Cause::Garbled => Action::End(SessionEnd::Garbled),
+            // No lease depends on this session yet, so a new one costs nothing.
+            Cause::TimedOut if !self.is_admitted() => Action::End(SessionEnd::Silent),
+            _ => Action::CheckServer,
+        }
+    }
+
+    /// Whether the last refresh calls for a look-up. While a failover may be under way, the client
+    /// does not wait for its turn.
+    pub(super) fn must_look_up(&self) -> bool {
+        let is_overdue = self.is_unsettled() && self.reading.look_up_age() > LOOK_UP_AGE / 2;
+        self.reading.record.must_look_up || is_overdue
+    }
+
+    /// How long the client waits after the refresh that it sent at `sent_at`.
+    pub(super) fn interval(&self, sent_at: Time, is_idle: bool) -> Duration {
+        // A newcomer asks at once, and then backs off exponentially.
         if !self.is_admitted() {
-            sent.since(self.joined)
-                .clamp(Duration::from_millis(1), LOOK_UP_GAP)
-        } else if self.vouched > vouched {
-            // The next refresh admits the newcomer.
-            Duration::ZERO
-        } else if self
-            .takeover
-            .is_some_and(|it| sent < it.opens.min(it.renews_from))
+            return sent_at.since(self.joined_at).clamp(PAUSE, LOOK_UP_GAP);
+        }
+
+        // The next refresh admits the newcomer.
+        if self.has_just_vouched {
+            return Duration::ZERO;
+        }
+
+        // Only a refresh tells the client that the term has opened early.
+        if let Some(takeover) = self.takeover
+            && sent_at < takeover.opens.min(takeover.renews_from)
         {
-            RECHECK
-        } else if self.is_unsettled() {
+            return RECHECK;
+        }
+
+        if self.is_unsettled() {
             LOOK_UP_GAP
         } else if is_idle {
             IDLE_REFRESH
@@ -412,191 +440,171 @@ impl Member {
             REFRESH
         }
     }
-}
 
-impl Reading {
-    /// When the term's votes count for a client that joins with this reading.
-    pub(super) fn takeover(&self, server: &Server) -> Option<Takeover> {
-        let takeover = takeover(self.record.cause, self.begins(server), self.heard, server)?;
-        let is_open = self.record.recovery == Recovery::Early;
-        Some(Takeover {
-            opens: if is_open {
-                takeover.opens.min(self.heard)
-            } else {
-                takeover.opens
-            },
-            ..takeover
-        })
+    // ---- Replicas
+
+    fn read(&mut self, reading: Reading, server: &Server) {
+        self.read_replicas(reading.replication, reading.heard_at, server);
+        self.reading.heard_at = reading.heard_at;
+        self.reading.record = reading.record;
     }
 
-    /// What has become of the failover that began the term; `None` if there was none.
-    pub(super) fn recovery(&self) -> Option<Recovery> {
-        (self.record.cause == TermCause::Failover).then(|| self.record.recovery.clone())
-    }
-
-    /// The time since the latest look-up that speaks for this client.
-    pub(super) fn age(&self) -> Duration {
-        Duration::from_millis(self.record.now.saturating_sub(self.record.confirmed))
-    }
-
-    /// The latest time at which the takeover delay ends.
-    fn begins(&self, server: &Server) -> Time {
-        let duration = Duration::from_millis(self.record.begins.abs_diff(self.record.now));
-        if self.record.begins < self.record.now {
-            self.heard.minus(scaled(duration, 1.0 - server.drift))
-        } else {
-            self.heard.plus(duration)
+    /// Takes a reading of the replicas, and notes if one has left or fallen silent since the last.
+    pub(super) fn read_replicas(
+        &mut self,
+        replication: Replication,
+        heard_at: Time,
+        server: &Server,
+    ) {
+        let before = &self.reading.replication;
+        let has_left = replication.replicas.len() < before.replicas.len();
+        let has_fallen_silent = replication.heard_replicas() < before.heard_replicas();
+        if has_left || has_fallen_silent {
+            self.settles_at = heard_at.plus(server.timing.unsettled);
         }
+
+        self.reading.replication = replication;
+    }
+
+    /// Whether a failover may be under way.
+    fn is_unsettled(&self) -> bool {
+        self.reading.heard_at < self.settles_at
+    }
+
+    /// Notes how far the replicas had got at the refresh sent at `sent_at`, and returns until when
+    /// writes count as replicated. A look-up last confirmed the primary at `confirmed_at`.
+    pub(super) fn note_progress(
+        &mut self,
+        sent_at: Time,
+        confirmed_at: Time,
+        server: &Server,
+    ) -> Time {
+        let replication = &self.reading.replication;
+        let heard = replication
+            .replicas
+            .iter()
+            .filter(|replica| replica.is_heard);
+        let progress = Progress {
+            sent_at,
+            offset: replication.offset,
+            acknowledged: heard.map(|replica| replica.offset).min(),
+            settles_at: self.replicas_settle_at(server),
+        };
+
+        let replica_lost_at = progress.settles_at.minus(server.timing.unsettled);
+        self.replica_lost_at = self.replica_lost_at.max(replica_lost_at);
+
+        self.acknowledgements.note(progress, confirmed_at);
+        self.acknowledgements.replicated_until()
+    }
+
+    /// Until when any replica that has gone may turn out to have been promoted. Unlike `settles_at`,
+    /// this covers those that went before the client joined.
+    fn replicas_settle_at(&self, server: &Server) -> Time {
+        let Reading {
+            heard_at,
+            record,
+            replication,
+        } = &self.reading;
+        let unsettled = server.timing.unsettled;
+        let mut settles_at = self.settles_at;
+
+        // The record shows when another member last saw a replica come or go.
+        let steady_for = Duration::from_millis(record.now.abs_diff(record.reattached));
+        if let Some(rest) = unsettled.checked_sub(steady_for) {
+            settles_at = settles_at.max(heard_at.plus(rest));
+        }
+
+        // A replica may have fallen silent just before this client joined.
+        if replication.heard_replicas() < replication.replicas.len() {
+            settles_at = settles_at.max(self.joined_at.plus(unsettled));
+        }
+        settles_at
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::{failover::record::TermRecord, info::Replica};
-
-    const fn seconds(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
-
-    fn at(time: u64) -> Time {
-        Time::ORIGIN.plus(seconds(time))
-    }
-
-    /// A server that started at 10 s, with a takeover delay of 8 s and a grace of 30 s.
-    fn server() -> Server {
-        let (grace, delay, entry_ttl) = (seconds(30), seconds(8), seconds(33));
-        let timing = TermTiming {
-            restart_grace: grace,
-            grace,
-            delay,
-            entry_ttl,
-            unsettled: delay,
-            ..TermTiming::default()
-        };
-        Server {
-            timing,
-            drift: 0.0,
-            started: at(10),
-            serves_since: at(10),
-        }
-    }
+    use crate::node::{
+        failover::{
+            record::{TermCause, TermRecord},
+            takeover::tests::{at, server},
+        },
+        info::Replica,
+    };
 
     /// A reading at 100 s of a term that a failover has just begun. Its replica has everything.
-    fn reading(term: &str, entry: MemberEntry) -> Reading {
+    fn reading(term: &str, entry: Option<MemberEntry>) -> Reading {
         let record = TermRecord {
             now: 100_000,
-            id: term.to_owned(),
+            id: Some(term.to_owned()),
             cause: TermCause::Failover,
             begins: 108_000,
             confirmed: 100_000,
-            looks_up: false,
-            newcomer: 0,
-            inherited: 1,
-            entry,
-            refreshed: 99_000,
-            steady_attachments: "1/1/0".to_owned(),
             reattached: 0,
-            recovery: Recovery::Awaiting(Vec::new()),
+            recovery: Recovery::ClockBehind,
+            inherited_serial: 1,
+            newcomer_serial: None,
+            prolonged_at: Some(at(99)),
+            entry,
+            must_look_up: false,
+            steady_attachments: Some("1/1/0".to_owned()),
         };
-        let replicas = vec![Replica {
+        let replica = Replica {
             host: String::new(),
             port: 1,
             offset: 7,
             is_heard: true,
-        }];
+        };
         let replication = Replication {
             offset: 7,
-            replicas,
+            replicas: vec![replica],
             attachments: Some("1/1/0".to_owned()),
             ..Replication::default()
         };
         Reading {
-            heard: at(100),
+            heard_at: at(100),
             record,
             replication,
         }
     }
 
     fn join(previous: Option<Member>, term: &str) -> Member {
-        Member::join(
-            previous,
-            reading(term, MemberEntry::Unknown),
-            &server(),
-            1,
-            || format!("in {term}"),
-        )
+        let new_id = || format!("in {term}");
+        Member::join(previous, reading(term, None), &server(), 1, new_id)
     }
 
-    #[test]
-    fn s9_a_member_objects_to_a_copy_that_lacks_a_client_is_too_old_or_may_be_a_snapshot() {
-        for (vouched, refreshed, begins, expected) in [
-            (5, 100, 130, None),
-            (6, 100, 130, Some(Objection::UnknownMember)),
-            (5, 100, 131, Some(Objection::LongOutage)),
-            (5, 11, 20, None),
-            (5, 10, 20, Some(Objection::Restart)),
-        ] {
-            let copy = Inheritance {
-                vouched,
-                inherited: 5,
-                refreshed: at(refreshed),
-                begins: at(begins),
-            };
-            assert_eq!(Objection::of(copy, &server()), expected, "{copy:?}");
-        }
-    }
+    /// A member whose first refresh has found `entry`, and whose replica lags.
+    fn refreshed(entry: Option<MemberEntry>) -> Member {
+        let mut reading = reading("a", entry);
+        reading.replication.replicas[0].offset = 6;
 
-    #[test]
-    fn s9_every_term_has_a_takeover_delay_and_a_grace() {
-        for (cause, begins, serves_since, renews_from, opens) in [
-            (TermCause::Failover, 108, 100, at(108), 138),
-            (TermCause::Start, 18, 10, at(108), 48),
-            (TermCause::Start, 18, 100, at(108), 138),
-        ] {
-            let server = Server {
-                serves_since: at(serves_since),
-                ..server()
-            };
-            let found = takeover(cause, at(begins), at(100), &server).expect("a grace");
-            assert_eq!(
-                (found.renews_from, found.opens),
-                (renews_from, at(opens)),
-                "{cause:?}"
-            );
-        }
+        let mut member = join(None, "a");
+        member.handle_refresh(reading, at(100), false, &server());
+        member
     }
 
     #[test]
     fn s9_a_client_is_admitted_by_the_script_or_by_steady_replicas_that_all_have_its_entry() {
         type Change = fn(&mut Reading);
-        let cases: [(MemberEntry, Change, bool); 6] = [
-            (MemberEntry::Registered, |_| {}, true),
-            (
-                MemberEntry::Registered,
-                |it| it.replication.replicas[0].offset = 6,
-                false,
-            ),
-            (
-                MemberEntry::Registered,
-                |it| it.record.steady_attachments.clear(),
-                false,
-            ),
-            (
-                MemberEntry::Registered,
-                |it| it.replication.attachments = Some("1/2/0".to_owned()),
-                false,
-            ),
-            (
-                MemberEntry::Admitted,
-                |it| it.replication.replicas[0].offset = 6,
-                true,
-            ),
-            (MemberEntry::Unknown, |_| {}, false),
-        ];
-        for (entry, change, expected) in cases {
-            let (mut member, mut reading) = (join(None, "a"), reading("a", entry));
+        let nothing: Change = |_| {};
+        let lag: Change = |reading| reading.replication.replicas[0].offset = 6;
+        let recent_change: Change = |reading| reading.record.steady_attachments = None;
+        let new_change: Change = |reading| reading.replication.attachments = Some("1/2/0".into());
+
+        for (entry, change, expected) in [
+            (Some(MemberEntry::Registered), nothing, true),
+            (Some(MemberEntry::Registered), lag, false),
+            (Some(MemberEntry::Registered), recent_change, false),
+            (Some(MemberEntry::Registered), new_change, false),
+            (Some(MemberEntry::Admitted), lag, true),
+            (None, nothing, false),
+        ] {
+            let mut reading = reading("a", entry);
             change(&mut reading);
+
+            let mut member = join(None, "a");
             member.handle_refresh(reading, at(100), false, &server());
             assert_eq!(member.is_admitted(), expected, "{member:?}");
         }
@@ -604,73 +612,105 @@ mod tests {
 
     #[test]
     fn a_member_vouches_and_leaves_only_when_no_failover_can_be_under_way_but_waits_only_once() {
-        // The times at which the replica is gone, and from when the member acts.
-        for (gone, acts) in [
+        for (replica_is_gone_at, acts_from) in [
             (&[][..], 101),
             (&[101], 109),
             (&[101, 103, 105, 107, 109], 109),
         ] {
             let mut member = join(None, "a");
             for now in 101..112 {
-                let mut reading = Reading {
-                    heard: at(now),
-                    ..reading("a", MemberEntry::Admitted)
-                };
-                reading.record.newcomer = 2;
-                reading
-                    .replication
-                    .replicas
-                    .retain(|_| !gone.contains(&now));
+                let mut reading = reading("a", Some(MemberEntry::Admitted));
+                reading.heard_at = at(now);
+                reading.record.newcomer_serial = Some(2);
+                if replica_is_gone_at.contains(&now) {
+                    reading.replication.replicas.clear();
+                }
+
                 member.handle_refresh(reading, at(now), false, &server());
-                let done = (member.vouched == 2, member.may_leave());
-                assert_eq!(done, (now >= acts, now >= acts), "{gone:?} at {now}");
+                let action = member.on_refresh(Ok(()), Departure::Ready, at(now));
+
+                let case = format!("{replica_is_gone_at:?} at {now}");
+                assert_eq!(member.vouched_serial == 2, now >= acts_from, "{case}");
+                assert_eq!(
+                    action == Action::End(SessionEnd::Left),
+                    now >= acts_from,
+                    "{case}"
+                );
             }
         }
     }
 
     #[test]
-    fn s10_writes_count_as_replicated_once_acknowledged_and_no_replica_can_have_been_promoted() {
-        // Each refresh has its time, the primary's offset, and the acknowledged one.
-        type Refreshes = &'static [(u64, u64, u64)];
-        let cases: [(Refreshes, u64, u64); 6] = [
-            (&[(101, 7, 7)], 0, 101),
-            (&[(101, 7, 6)], 0, 0),
-            // A busy primary is always ahead of its replicas.
-            (&[(101, 7, 6), (102, 9, 7)], 0, 101),
-            (&[(101, 7, 6), (102, 9, 7), (103, 11, 8)], 0, 101),
-            // The last look-up was at 100 s, and a replica has left just before it.
-            (&[(101, 7, 7)], 108, 0),
-            (&[(101, 7, 7)], 100, 101),
-        ];
-        for (refreshes, settles, expected) in cases {
-            let mut member = join(None, "a");
-            for &(sent, offset, acknowledged) in refreshes {
-                let progress = Progress {
-                    sent: at(sent),
-                    offset,
-                    acknowledged,
-                    settles: at(settles),
-                };
-                member.note_progress(progress, at(100), &server());
-            }
-            assert_eq!(
-                member.info.replicated,
-                at(expected),
-                "{refreshes:?}, settles at {settles}"
-            );
+    fn s9_a_refresh_ends_the_session_only_if_the_membership_or_the_server_is_gone() {
+        use MemberEntry::{Admitted, Missing, Registered};
+        let deposed = Cause::deposed();
+
+        for (entry, outcome, departure, expected) in [
+            (Some(Admitted), Ok(()), Departure::No, Action::Report),
+            (
+                Some(Admitted),
+                Ok(()),
+                Departure::AfterReleases,
+                Action::Report,
+            ),
+            (Some(Registered), Ok(()), Departure::No, Action::KeepQuiet),
+            (
+                Some(Registered),
+                Ok(()),
+                Departure::Ready,
+                Action::End(SessionEnd::Left),
+            ),
+            (None, Ok(()), Departure::Ready, Action::KeepQuiet),
+            (
+                Some(Missing),
+                Ok(()),
+                Departure::Ready,
+                Action::End(SessionEnd::Expelled),
+            ),
+            (
+                Some(Admitted),
+                Err(&deposed),
+                Departure::No,
+                Action::End(SessionEnd::Deposed),
+            ),
+            (
+                Some(Admitted),
+                Err(&Cause::Garbled),
+                Departure::No,
+                Action::End(SessionEnd::Garbled),
+            ),
+            (
+                Some(Admitted),
+                Err(&Cause::TimedOut),
+                Departure::No,
+                Action::CheckServer,
+            ),
+            (
+                Some(Registered),
+                Err(&Cause::TimedOut),
+                Departure::No,
+                Action::End(SessionEnd::Silent),
+            ),
+        ] {
+            let action = refreshed(entry).on_refresh(outcome, departure, at(100));
+            assert_eq!(action, expected, "{entry:?}, {outcome:?}, {departure:?}");
         }
     }
 
     #[test]
     fn s9_an_id_checks_in_with_the_next_term_only() {
-        let check_in = |terms: &[&str]| {
-            terms
+        let check_in_after = |terms: &[&str]| {
+            let last = terms
                 .iter()
-                .fold(None, |it, term| Some(join(it, term)))?
-                .check_in
+                .fold(None, |member, term| Some(join(member, term)));
+            last.expect("a term").check_in
         };
-        assert_eq!(check_in(&["a", "a"]), None);
-        assert_eq!(check_in(&["a", "b", "b"]).as_deref(), Some("in a"));
-        assert_eq!(check_in(&["a", "b", "c"]).as_deref(), Some("in b"));
+        let pending = |id: &str| CheckIn::Pending {
+            previous_id: id.to_owned(),
+        };
+
+        assert_eq!(check_in_after(&["a", "a"]), CheckIn::NotAwaited);
+        assert_eq!(check_in_after(&["a", "b", "b"]), pending("in a"));
+        assert_eq!(check_in_after(&["a", "b", "c"]), pending("in b"));
     }
 }

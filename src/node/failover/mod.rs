@@ -7,29 +7,34 @@
 //! |---|---|
 //! | Which kind of server is this? | [`Kind::of`] |
 //! | Does a new term begin? | `cause_of_term` in `term.lua` |
-//! | When do the term's votes count? | [`member::takeover`], and `open` in `term.lua` |
-//! | Is a client admitted? | `admit` in `term.lua`, and [`Member::handle_refresh`](member::Member::handle_refresh) |
-//! | May a client leave? | [`Member::may_leave`](member::Member::may_leave) |
-//! | May a client check in? | [`Objection::of`](member::Objection::of) |
+//! | When do the term's votes count? | [`takeover::takeover`], and `open` in `term.lua` |
+//! | Is a client admitted? | `admit` in `term.lua`, and [`Member::handle_refresh`] |
+//! | Is a client still a member, and may it leave? | [`Member::on_refresh`] |
+//! | May a client check in? | [`Objection::of`] |
 //! | Does a reply count? | [`Confirmation::covers`](lease::Confirmation::covers) |
-//! | Is a look-up due? | `delegate` in `term.lua`, [`Member::must_look_up`](member::Member::must_look_up) and [`look_up::due`] |
+//! | Would a successor have a write? | [`replicas`] |
+//! | Is a look-up due? | `delegate` in `term.lua`, [`Member::must_look_up`] and [`look_up::due`] |
 //!
-//! [`timing`] has the durations, and [`record`] the calls of `term.lua`. Two modules do the I/O:
-//! [`primary`] wraps a session so that its replies count only when they may, and [`task`] makes
+//! [`timing`] has the durations, and [`record`] parses the reply of `term.lua`. Two modules do the
+//! I/O: [`primary`] wraps a session so that its replies count only when they may, and [`task`] makes
 //! the look-ups and the refreshes.
 
 mod kind;
 mod lease;
 mod look_up;
-pub(crate) mod member;
+mod member;
 mod primary;
 pub(crate) mod record;
+mod replicas;
+pub(crate) mod takeover;
 mod task;
 pub(crate) mod timing;
 
 #[cfg(doc)]
 use self::kind::Kind;
 pub(super) use self::{
+    member::{Member, TermState},
     primary::Primary,
-    task::{Leaving, Task, TermState},
+    takeover::Objection,
+    task::{Leaving, Task},
 };

@@ -15,7 +15,8 @@ use tokio::{
 use super::{
     kind::{Evidence, Kind},
     lease::PrimaryLease,
-    member::Server,
+    replicas::{NextStep, ReplicationWait},
+    takeover::Server,
     timing::{LONE_CHECK_AGE, LOOK_UP_AGE, LOOK_UP_GAP, TermTiming},
 };
 use crate::{
@@ -30,17 +31,20 @@ use crate::{
         timing::{SILENT_REPLICA, timeout_at},
         transport::Endpoint,
     },
-    proto::{time::Time, timing::PAUSE},
+    proto::time::Time,
     runtime::{Clock, lock},
 };
 
+/// A session, and what decides whether its replies count.
 pub(in crate::node) struct Primary {
     pub(in crate::node) session: Session,
     pub(super) kind: Kind,
     pub(super) server: Server,
     pub(super) primary_lease: Arc<PrimaryLease>,
+    clock: Clock,
+
     /// See [`set_reclaimed`](Self::set_reclaimed).
-    pub(super) reclaimed: OnceLock<u64>,
+    reclaimed: OnceLock<u64>,
     /// See [`set_released`](Self::set_released).
     has_released: AtomicBool,
     /// Asks for an acknowledgement from the replicas.
@@ -49,89 +53,94 @@ pub(in crate::node) struct Primary {
     pub(super) wants_refresh: Notify,
     /// Sent after each refresh: a successor would have all writes that were confirmed before this
     /// time. It has receivers while a write waits for the replicas.
-    pub(super) replicated: watch::Sender<Time>,
+    replicated_until: watch::Sender<Time>,
+
     /// When the last heartbeat began that found a server without terms unchanged.
-    checked: Mutex<Time>,
-    clock: Clock,
+    checked_at: Mutex<Time>,
 }
 
 impl Primary {
-    /// Opens the session `id` to an `endpoint` that a look-up begun at `asked` has found.
+    /// Opens the session `id` to an `endpoint` that a look-up begun at `asked_at` has found.
     pub(in crate::node) async fn open(
         endpoint: &Endpoint,
-        asked: Time,
+        asked_at: Time,
         id: u64,
         discovery: &Discovery,
         known: &KnownServers,
         context: &Context,
     ) -> Result<Self, Cause> {
-        let Context {
-            index,
-            clock,
-            settings,
-            ..
-        } = context;
-        let (primary_lease, began) = (Arc::new(PrimaryLease::new(*clock)), clock.now());
-        // A push from a primary that may have been replaced is dropped. The next poll finds its
-        // vote.
-        let (for_pushes, clock) = (primary_lease.clone(), *clock);
-        let counts_push = move || for_pushes.get().covers(clock.now());
+        let clock = context.clock;
+        let began_at = clock.now();
+
+        // A push from a primary that may have been replaced is dropped. The next poll finds its vote.
+        let primary_lease = Arc::new(PrimaryLease::new(clock));
+        let lease_for_pushes = primary_lease.clone();
+        let counts_push = move || lease_for_pushes.get().covers(clock.now());
         let mut session = Session::open(endpoint, id, context, counts_push).await?;
+
+        // The sentinels or shards may know another process at this address, which may go on
+        // serving other clients.
         if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
-            // The process that they know may go on serving other clients.
             session.liveness.lose(SessionEnd::Moved);
-            known.remember_server(*index, &session, clock.now());
+            known.remember_server(context.index, &session, clock.now());
             return Err(Down::AnotherProcess.into());
         }
+
         let server = Server {
-            timing: TermTiming::new(settings, discovery.lag(), discovery.is_group()),
-            drift: settings.timing.clock_drift_factor,
+            timing: TermTiming::new(&context.settings, discovery.lag(), discovery.is_group()),
+            drift: context.settings.timing.clock_drift_factor,
             started: session.found.incarnation.latest_start,
-            serves_since: known.start_of(*index, &session, clock.now()),
+            serves_since: known.start_of(context.index, &session, clock.now()),
         };
         session.found.incarnation.latest_start = server.serves_since;
         let evidence = Evidence {
             is_supplied: session.connection.is_supplied(),
-            is_in_group: discovery.is_group() || known.had_terms(*index, &session),
+            is_in_group: discovery.is_group() || known.had_terms(context.index, &session),
             replication: session.found.replication.as_ref(),
             has_record: session.found.has_record,
             incarnation: session.found.incarnation,
         };
-        let kind = Kind::of(evidence, settings, clock.now())?;
+        let kind = Kind::of(evidence, &context.settings, clock.now())?;
         if kind.has_terms() {
-            known.remember_terms(*index, &session);
+            known.remember_terms(context.index, &session);
             // Another server of the group may be older, so this is never a new deployment (R5).
             session.found.incarnation.earliest_start = Time::ORIGIN;
         }
-        primary_lease.start(kind, server.timing.primary_lease, asked);
-        let (checked, (reclaimed, wants_refresh, replicated)) =
-            (Mutex::new(began), Default::default());
+
+        primary_lease.start(kind, server.timing.primary_lease, asked_at);
         Ok(Self {
             session,
             kind,
             server,
             primary_lease,
-            reclaimed,
+            clock,
+            reclaimed: OnceLock::new(),
             has_released: AtomicBool::new(false),
             wants_replication: Notify::new(),
-            wants_refresh,
-            replicated,
-            checked,
-            clock,
+            wants_refresh: Notify::new(),
+            replicated_until: watch::Sender::new(Time::ORIGIN),
+            checked_at: Mutex::new(began_at),
         })
     }
 
     /// Lets the client check in, because the server has all its valid votes and its places.
     /// `max_counter` is the highest counter that the node has ever shown.
     pub(in crate::node) fn set_reclaimed(&self, max_counter: u64) {
-        if self.reclaimed.set(max_counter).is_ok() {
+        let is_news = self.reclaimed.set(max_counter).is_ok();
+        if is_news {
             self.wants_refresh.notify_one();
         }
     }
 
+    /// The counter that was passed to [`set_reclaimed`](Self::set_reclaimed), if that was called.
+    pub(super) fn reclaimed(&self) -> Option<u64> {
+        self.reclaimed.get().copied()
+    }
+
     /// Lets the client leave this server's term, because the server has all its releases (R16).
     pub(in crate::node) fn set_released(&self) {
-        if !self.has_released.swap(true, Ordering::Relaxed) {
+        let had_released = self.has_released.swap(true, Ordering::Relaxed);
+        if !had_released {
             self.wants_refresh.notify_one();
         }
     }
@@ -160,120 +169,153 @@ impl Primary {
         invocation: &Invocation,
         deadline: Time,
     ) -> Result<Vec<Value>, Cause> {
-        let sent = self.clock.now();
-        // This spares the calls to a lone server two locks.
-        let primary_lease = Some(&self.primary_lease).filter(|_| self.kind != Kind::Lone);
-        primary_lease.inspect(|it| it.need());
-        let invoke = async {
-            if self.needs_check(sent) {
-                // Box this rare path, so that it does not enlarge the future of every call.
-                return Box::pin(self.invoke_and_check(invocation, sent)).await;
-            }
-            self.session.invoke(invocation).await
-        };
-        let reply = timeout_at(self.clock, deadline, invoke).await;
-        let received = self.clock.now();
-        let replies = self.session.replies(invocation, reply, sent, received)?;
-        if let Some(primary_lease) = primary_lease.filter(|it| !it.get().covers(received)) {
-            // The commands have run, but on a server that may have been replaced. A later look-up
-            // would show that it had not.
-            let covered = primary_lease.until(|it| it.covers(received)).map(Ok);
-            Box::pin(timeout_at(self.clock, deadline, covered))
-                .await
-                .map_err(|_| primary_lease.error())?;
+        let sent_at = self.clock.now();
+
+        // A lone server has no primary lease. Leaving that alone spares each call two locks.
+        let has_lease = self.kind != Kind::Lone;
+        if has_lease {
+            self.primary_lease.need();
+        }
+
+        let reply = timeout_at(self.clock, deadline, self.invoke(invocation, sent_at)).await;
+        let received_at = self.clock.now();
+        let replies = self
+            .session
+            .replies(invocation, reply, sent_at, received_at)?;
+
+        // Rare paths are boxed, so that they do not enlarge the future of every call.
+        if has_lease && !self.primary_lease.get().covers(received_at) {
+            Box::pin(self.await_confirmation(received_at, deadline)).await?;
         }
         Ok(replies)
     }
 
+    /// Runs a script. If a check of the server is overdue, makes one in the same round trip.
+    async fn invoke(&self, invocation: &Invocation, sent_at: Time) -> Result<Value, Cause> {
+        if self.needs_check(sent_at) {
+            return Box::pin(self.invoke_and_check(invocation, sent_at)).await;
+        }
+        self.session.invoke(invocation).await
+    }
+
+    async fn invoke_and_check(
+        &self,
+        invocation: &Invocation,
+        sent_at: Time,
+    ) -> Result<Value, Cause> {
+        let (reply, ()) = join(self.session.invoke(invocation), self.heartbeat()).await;
+        let reply = reply?;
+
+        // The check has failed, so the server may have got a replica or been replaced.
+        if self.needs_check(sent_at) {
+            let end = self.session.liveness.cause();
+            return Err(end.map_or(Cause::TimedOut, Cause::from));
+        }
+        Ok(reply)
+    }
+
+    /// Waits until the primary lease covers a reply that arrived at `received_at`. Its commands have
+    /// run on a server that may have been replaced, and a later look-up would show that it was not.
+    async fn await_confirmation(&self, received_at: Time, deadline: Time) -> Result<(), Cause> {
+        let covered = self.primary_lease.until(|lease| lease.covers(received_at));
+        let outcome = timeout_at(self.clock, deadline, covered.map(Ok)).await;
+        outcome.map_err(|_| self.primary_lease.error())
+    }
+
     /// Waits until a successor would have all writes so far: the replicas have acknowledged them,
     /// and none that has left has been promoted (S10). Returns false if the session has failed.
-    ///
-    /// A replica that hangs, lags or keeps leaving must not stop the caller, so the wait has a
-    /// limit.
     pub(in crate::node) async fn replicate(&self) -> bool {
         if self.kind != Kind::Member {
             return true;
         }
 
-        let began = self.clock.now();
-        let limit = began.plus(SILENT_REPLICA + self.server.timing.unsettled + LOOK_UP_AGE);
-        let mut replicated = self.replicated.subscribe();
+        // A replica that hangs is noticed, is then given time to be promoted, and a look-up
+        // finally shows that it was not.
+        let began_at = self.clock.now();
+        let limit = began_at.plus(SILENT_REPLICA + self.server.timing.unsettled + LOOK_UP_AGE);
+        let wait = ReplicationWait { began_at, limit };
+
+        let mut updates = self.replicated_until.subscribe();
         while self.session.liveness.cause().is_none() {
             self.wants_refresh.notify_one();
-            let has_refreshed = timeout(LOOK_UP_GAP, replicated.changed()).await.is_ok();
-            if *replicated.borrow() >= began {
-                return true;
-            }
+            let has_refreshed = timeout(LOOK_UP_GAP, updates.changed()).await.is_ok();
 
-            // The limit excuses the replicas, but not a primary that is silent or unconfirmed.
-            let now = self.clock.now();
-            if limit <= now {
-                return has_refreshed;
+            let replicated_until = *updates.borrow();
+            match wait.next_step(replicated_until, has_refreshed, self.clock.now()) {
+                NextStep::Proceed => return true,
+                NextStep::Fail => return false,
+                NextStep::Retry(pause) => sleep(pause).await,
             }
-            sleep((now.since(began) / 2).clamp(PAUSE, LOOK_UP_GAP)).await;
         }
         false
     }
 
-    /// Sends a heartbeat, which also checks a server without terms. That server may have got a
-    /// replica, so that the client must join a term. If it hides its replication, a proxy may have
-    /// replaced it.
+    /// Whether any caller is in [`replicate`](Self::replicate).
+    pub(super) fn awaits_replicas(&self) -> bool {
+        self.replicated_until.receiver_count() > 0
+    }
+
+    /// Tells those callers what a refresh has found.
+    pub(super) fn set_replicated_until(&self, time: Time) {
+        self.replicated_until.send_replace(time);
+    }
+
+    /// Sends a heartbeat, which also checks a server without terms.
     pub(in crate::node) async fn heartbeat(&self) {
-        let (sent, session) = (self.clock.now(), &self.session);
-        let has_replication = session.found.replication.is_some();
-        let section = if has_replication {
+        let sent_at = self.clock.now();
+        let shows_replication = self.session.found.replication.is_some();
+        let section = if shows_replication {
             "replication"
         } else {
             "server"
         };
-        let Some(info) = session
-            .heartbeat(self.is_checked().then_some(section))
-            .await
-        else {
+
+        let section = self.is_checked().then_some(section);
+        let Some(info) = self.session.heartbeat(section).await else {
             return;
         };
-        if info::replication(&info).is_some_and(|it| self.kind.is_outdated_by(&it)) {
-            session.liveness.lose(SessionEnd::Replicated);
-        } else if has_replication || session.expect_same_incarnation(&info).is_ok() {
-            *lock(&self.checked) = sent;
+
+        // A server that has got a replica needs a new session, in which the client joins a term.
+        if let Some(replication) = info::replication(&info)
+            && self.kind.is_outdated_by(&replication)
+        {
+            self.session.liveness.lose(SessionEnd::Replicated);
+            return;
         }
+
+        // If the server hides its replication, a proxy may have replaced it.
+        if !shows_replication {
+            let outcome = self.session.expect_same_incarnation(&info);
+            if outcome.is_err() {
+                return;
+            }
+        }
+        *lock(&self.checked_at) = sent_at;
     }
 
     /// Why a member is not admitted yet.
     pub(in crate::node) fn not_admitted(&self) -> Cause {
-        let confirmation = self.primary_lease.get();
-        confirmation
-            .obstacle(self.clock.now())
-            .unwrap_or(Down::NotAdmitted.into())
+        let obstacle = self.primary_lease.get().obstacle(self.clock.now());
+        obstacle.unwrap_or(Down::NotAdmitted.into())
     }
 
     /// Why the server refused the last heartbeat's write, or why its replies do not count.
     pub(in crate::node) fn refusal(&self) -> Option<Cause> {
-        self.session.refusal().or_else(|| {
-            self.primary_lease
-                .is_stale()
-                .then(|| self.primary_lease.error())
-        })
+        if let Some(refusal) = self.session.refusal() {
+            return Some(refusal);
+        }
+        let lease = &self.primary_lease;
+        lease.is_stale().then(|| lease.error())
     }
 
+    /// Whether heartbeats check the server. One with terms is checked by the refreshes, and one
+    /// without a run id cannot be checked.
     fn is_checked(&self) -> bool {
         self.session.found.run_id.is_some() && !self.kind.has_terms()
     }
 
+    /// Whether the last check is too old for a reply to a call made at `now` to count.
     fn needs_check(&self, now: Time) -> bool {
-        self.is_checked() && now.since(*lock(&self.checked)) > LONE_CHECK_AGE
-    }
-
-    /// Runs a script, and checks the server in the same round trip.
-    async fn invoke_and_check(&self, invocation: &Invocation, sent: Time) -> Result<Value, Cause> {
-        let (reply, ()) = join(self.session.invoke(invocation), self.heartbeat()).await;
-        if self.needs_check(sent) {
-            return reply.and(Err(self
-                .session
-                .liveness
-                .cause()
-                .map_or(Cause::TimedOut, Into::into)));
-        }
-        reply
+        self.is_checked() && now.since(*lock(&self.checked_at)) > LONE_CHECK_AGE
     }
 }

@@ -1,4 +1,6 @@
-//! The calls of `term.lua`, which maintains the term record, and its reply.
+//! The reply of `term.lua`, which maintains the term record.
+
+use std::time::Duration;
 
 use redis::Value;
 
@@ -6,7 +8,7 @@ use crate::{
     error::Cause,
     health::Recovery,
     node::{
-        codec::{Invocation, array, envelope, number, read, shown, text},
+        codec::{array, envelope, number, read, shown, text},
         error,
         info::Replication,
     },
@@ -17,41 +19,56 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
     /// When the script's reply arrived.
-    pub(super) heard: Time,
+    pub(super) heard_at: Time,
     pub(super) record: TermRecord,
     pub(super) replication: Replication,
 }
 
-/// Adds the argument that tells the script about the server's replicas.
-pub(super) fn with_replicas(call: Invocation, replication: &Replication) -> Invocation {
-    call.with(
-        "attachments",
-        replication.attachments.as_deref().unwrap_or("-"),
-    )
+impl Reading {
+    /// What has become of the failover that began the term; `None` if there was none.
+    pub(super) fn recovery(&self) -> Option<Recovery> {
+        match self.record.cause {
+            TermCause::Start => None,
+            TermCause::Failover => Some(self.record.recovery.clone()),
+        }
+    }
+
+    /// The time since the latest look-up that speaks for this client.
+    pub(super) fn look_up_age(&self) -> Duration {
+        Duration::from_millis(self.record.now.saturating_sub(self.record.confirmed))
+    }
 }
 
-/// The term record; see `term.lua`. Times are in milliseconds of the server's clock.
+/// The term record, as `term.lua` describes it to one client. Plain numbers for times are
+/// milliseconds of the server's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TermRecord {
     pub(crate) now: u64,
-    /// Empty if `inspect` describes a term that no client has begun yet.
-    pub(crate) id: String,
+    /// `None` if `inspect` describes a term that no client has begun yet.
+    pub(crate) id: Option<String>,
     pub(crate) cause: TermCause,
+    /// The end of the takeover delay.
     pub(crate) begins: u64,
+    /// The start of the latest look-up that speaks for this client.
     pub(crate) confirmed: u64,
-    /// Whether it is this client's turn to make the next look-up.
-    pub(crate) looks_up: bool,
-    /// The highest serial if that is not admitted yet, or else 0.
-    pub(crate) newcomer: u64,
-    pub(crate) inherited: u64,
-    pub(crate) entry: MemberEntry,
-    /// When the client sent its last refresh in the copy, on its own clock; 0 if the term does not
-    /// await it.
-    pub(crate) refreshed: u64,
-    pub(crate) steady_attachments: String,
     /// When a replica last came or went.
     pub(crate) reattached: u64,
     pub(crate) recovery: Recovery,
+    /// The highest serial in this server's copy of the previous term's record.
+    pub(crate) inherited_serial: u64,
+    /// The highest serial, if that member is not admitted yet.
+    pub(crate) newcomer_serial: Option<u64>,
+
+    /// After a join, if the term awaits the client: when it last prolonged the entry in the copy.
+    pub(crate) prolonged_at: Option<Time>,
+
+    /// After a refresh, the state of the client's entry. The script does not look at that unless a
+    /// recent look-up confirms the primary.
+    pub(crate) entry: Option<MemberEntry>,
+    /// Whether it is this client's turn to make the next look-up.
+    pub(crate) must_look_up: bool,
+    /// The recorded attachments of the replicas, if they have not changed for an entry ttl.
+    pub(crate) steady_attachments: Option<String>,
 }
 
 /// Why a term began.
@@ -65,82 +82,131 @@ pub(crate) enum TermCause {
 /// What a refresh has found of the client's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemberEntry {
-    /// The script did not look, because no look-up has confirmed the primary lately.
-    Unknown,
     Missing,
     Registered,
     Admitted,
 }
 
-/// The reply of `term.lua`; `None` if the term is over.
+impl TermRecord {
+    /// Whether a refresh has found the client's entry.
+    pub(super) fn has_entry(&self) -> bool {
+        matches!(
+            self.entry,
+            Some(MemberEntry::Registered | MemberEntry::Admitted)
+        )
+    }
+
+    fn from_fields(now: u64, fields: Fields<'_>) -> Option<Self> {
+        Some(Self {
+            now,
+            id: fields.optional("id", shown)?,
+            cause: term_cause(fields.get("cause")?)?,
+            begins: number(fields.get("begins")?)?,
+            confirmed: number(fields.get("confirmed")?)?,
+            reattached: number(fields.get("reattached")?)?,
+            recovery: recovery(fields)?,
+            inherited_serial: number(fields.get("inherited")?)?,
+            newcomer_serial: fields.optional("newcomer", number)?,
+            prolonged_at: fields.optional("refreshed", client_time)?,
+            entry: fields.optional("entry", member_entry)?,
+            must_look_up: fields.get("must_look_up").is_some(),
+            steady_attachments: fields.optional("steady_attachments", shown)?,
+        })
+    }
+}
+
+/// Parses the reply of `term.lua`. Returns `None` if the term is over.
 pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, Cause> {
     let (now, answers) = envelope(reply).ok_or(Cause::Garbled)?;
-    let client_name = |member: &Value| Some(shown(member)?.split_once(':')?.1.to_owned());
-    let fields = |word: &str, values: &[Value]| match (word, values) {
-        ("over", []) => Some(None),
-        (
-            "term",
-            [
-                id,
-                cause,
-                begins,
-                confirmed,
-                looks_up,
-                newcomer,
-                inherited,
-                entry,
-                refreshed,
-                attachments,
-                reattached,
-                recovery,
-                awaited,
-            ],
-        ) => Some(Some(TermRecord {
-            now,
-            id: shown(id)?,
-            cause: match text(cause)? {
-                "start" => TermCause::Start,
-                "failover" => TermCause::Failover,
-                _ => return None,
-            },
-            begins: number(begins)?,
-            confirmed: number(confirmed)?,
-            looks_up: number(looks_up)? == 1,
-            newcomer: number(newcomer)?,
-            inherited: number(inherited)?,
-            entry: match text(entry)? {
-                "unknown" => MemberEntry::Unknown,
-                "missing" => MemberEntry::Missing,
-                "registered" => MemberEntry::Registered,
-                "admitted" => MemberEntry::Admitted,
-                _ => return None,
-            },
-            refreshed: number(refreshed)?,
-            steady_attachments: shown(attachments)?,
-            reattached: number(reattached)?,
-            recovery: match text(recovery)? {
-                "early" => Recovery::Early,
-                "awaiting" => Recovery::Awaiting(
-                    array(awaited)?
-                        .iter()
-                        .map(client_name)
-                        .collect::<Option<_>>()?,
-                ),
-                "empty" => Recovery::NoClients,
-                "unknown" => Recovery::UnknownClients,
-                "late" => Recovery::LongOutage,
-                _ => return None,
-            },
-        })),
-        _ => None,
-    };
     let answer = answers.first().ok_or(Cause::Garbled)?;
+
     if text(answer) == Some("version") {
         return Err(error::unsupported(
-            "the term record is in the format of another version of redlock-fifo (upgrade this client; if the record is the older one, stop all clients and delete PREFIX:redlock-fifo:term*)",
+            "the term record is in the format of another version of redlock-fifo (upgrade this \
+             client; if the record is the older one, stop all clients and delete \
+             PREFIX:redlock-fifo:term*)",
         ));
     }
-    read(answer, fields)
+
+    read(answer, |word, values| match word {
+        "over" if values.is_empty() => Some(None),
+        "term" => TermRecord::from_fields(now, Fields::new(values)?).map(Some),
+        _ => None,
+    })
+}
+
+/// The fields of a reply, in which each value follows its name.
+#[derive(Clone, Copy)]
+struct Fields<'a>(&'a [[Value; 2]]);
+
+impl<'a> Fields<'a> {
+    fn new(values: &'a [Value]) -> Option<Self> {
+        let (pairs, rest) = values.as_chunks();
+        rest.is_empty().then_some(Self(pairs))
+    }
+
+    fn get(self, name: &str) -> Option<&'a Value> {
+        let [_, value] = self.0.iter().find(|[key, _]| text(key) == Some(name))?;
+        Some(value)
+    }
+
+    /// Parses a field that may be absent. Returns `None` only if the field is malformed.
+    fn optional<T>(self, name: &str, parse: fn(&Value) -> Option<T>) -> Option<Option<T>> {
+        match self.get(name) {
+            Some(value) => parse(value).map(Some),
+            None => Some(None),
+        }
+    }
+}
+
+fn term_cause(value: &Value) -> Option<TermCause> {
+    match text(value)? {
+        "start" => Some(TermCause::Start),
+        "failover" => Some(TermCause::Failover),
+        _ => None,
+    }
+}
+
+fn member_entry(value: &Value) -> Option<MemberEntry> {
+    match text(value)? {
+        "missing" => Some(MemberEntry::Missing),
+        "registered" => Some(MemberEntry::Registered),
+        "admitted" => Some(MemberEntry::Admitted),
+        _ => None,
+    }
+}
+
+/// A time that this client has stored, in milliseconds of its own clock.
+fn client_time(value: &Value) -> Option<Time> {
+    Some(Time::ORIGIN.plus(Duration::from_millis(number(value)?)))
+}
+
+fn recovery(fields: Fields<'_>) -> Option<Recovery> {
+    match text(fields.get("recovery")?)? {
+        "early" => Some(Recovery::Early),
+        "awaiting" => awaiting(fields.get("awaited")?),
+        "empty" => Some(Recovery::NoClients),
+        "unknown" => Some(Recovery::UnknownClients),
+        "late" => Some(Recovery::LongOutage),
+        _ => None,
+    }
+}
+
+/// The recovery of a term that is not open early, and awaits these `members`.
+fn awaiting(members: &Value) -> Option<Recovery> {
+    // A member's id is a uuid, a colon and the name of its client.
+    let mut clients = Vec::new();
+    for member in array(members)? {
+        let id = shown(member)?;
+        let (_, name) = id.split_once(':')?;
+        clients.push(name.to_owned());
+    }
+
+    // With all members back, only the server's clock can keep the term closed.
+    if clients.is_empty() {
+        return Some(Recovery::ClockBehind);
+    }
+    Some(Recovery::Awaiting(clients))
 }
 
 #[cfg(feature = "test-util")]
@@ -149,40 +215,57 @@ mod tests {
     use super::*;
     use crate::testing::resp::bulk;
 
-    fn answer(words: &str) -> Vec<Value> {
-        words
-            .split(' ')
-            .map(|word| word.parse().map_or_else(|_| bulk(word), Value::Int))
-            .collect()
+    const TERM: &str = "term id t cause failover begins 12 confirmed 8 inherited 1 reattached 0 \
+                        recovery early entry admitted";
+
+    fn values(words: &str) -> Vec<Value> {
+        let value = |word: &str| word.parse().map_or_else(|_| bulk(word), Value::Int);
+        words.split(' ').map(value).collect()
+    }
+
+    fn parse_answer(answer: Vec<Value>) -> Result<Option<TermRecord>, Cause> {
+        parse(Value::Array(vec![Value::Int(9), Value::Array(answer)]))
+    }
+
+    #[test]
+    fn a_term_record_is_read_by_the_names_of_its_fields() {
+        let mut answer = values(&TERM.replace("early", "awaiting"));
+        answer.extend([bulk("awaited"), Value::Array(values("id:web-1"))]);
+
+        let record = parse_answer(answer).expect("a reply").expect("a record");
+
+        assert_eq!(record.begins, 12);
+        assert_eq!(record.entry, Some(MemberEntry::Admitted));
+        assert_eq!(record.newcomer_serial, None);
+        assert_eq!(
+            record.recovery,
+            Recovery::Awaiting(vec!["web-1".to_owned()])
+        );
+        assert_eq!(parse_answer(values("over")), Ok(None));
+        assert_eq!(
+            parse_answer(values("error READONLY")),
+            Err(Cause::deposed())
+        );
     }
 
     #[test]
     fn a_term_record_is_read_strictly() {
-        let read = |answer| parse(Value::Array(vec![Value::Int(9), Value::Array(answer)]));
-        let term = |words| read([answer(words), vec![Value::Array(answer("id:web-1"))]].concat());
-        let awaiting = term("term t failover 12 8 0 2 1 admitted 7 l 0 awaiting");
-        let awaiting = awaiting.expect("a reply").expect("a record");
-        assert_eq!(
-            (awaiting.begins, awaiting.entry),
-            (12, MemberEntry::Admitted)
-        );
-        assert_eq!(
-            awaiting.recovery,
-            Recovery::Awaiting(vec!["web-1".to_owned()])
-        );
-        assert_eq!(read(answer("over")), Ok(None));
-        assert_eq!(read(answer("error READONLY")), Err(Cause::deposed()));
-        for words in [
-            "over",
-            "term t failover 12 8 0 2 1 admitted 7 early",
-            "term t failover -1 8 0 2 1 admitted 7 l 0 early",
-            "term t whim 12 8 0 2 1 admitted 7 l 0 early",
-            "term t failover 12 8 0 2 1 welcome 7 l 0 early",
-            "term t failover 12 8 0 2 1 admitted 7 l 0 soon",
+        assert!(parse_answer(values(TERM)).is_ok());
+        for (right, wrong) in [
+            ("term", "over"),
+            (" inherited 1", ""),
+            ("admitted", "admitted newcomer"),
+            ("12", "-1"),
+            ("failover", "whim"),
+            ("admitted", "welcome"),
+            ("early", "soon"),
+            ("early", "awaiting"),
         ] {
-            assert_eq!(term(words), Err(Cause::Garbled), "{words}");
+            let answer = values(&TERM.replace(right, wrong));
+            assert_eq!(parse_answer(answer), Err(Cause::Garbled), "{wrong}");
         }
-        for reply in [Value::Array(answer("9")), Value::Nil] {
+
+        for reply in [Value::Array(values("9")), Value::Nil] {
             assert_eq!(parse(reply), Err(Cause::Garbled));
         }
     }

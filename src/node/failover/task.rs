@@ -3,7 +3,7 @@
 //! This module sends what [`Member`] asks for, and passes the replies on to it and to the primary
 //! lease.
 
-use std::future::pending;
+use std::{convert::Infallible, future::pending, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use redis::cmd;
@@ -14,15 +14,16 @@ use tokio::{
 
 use super::{
     kind::Kind,
+    lease::Confirmation,
     look_up,
-    member::{Member, Objection},
+    member::{Action, Member, TermState},
     primary::Primary,
-    record::{self, MemberEntry, Reading},
-    timing::{ACKNOWLEDGEMENT, IDLE_SHARED_AGE, LONE_LOOK_UP, LOOK_UP_GAP, SLOW_ADMISSION},
+    record::{self, Reading},
+    takeover::takeover_on_joining,
+    timing::{ACKNOWLEDGEMENT, IDLE_SHARED_AGE, LONE_LOOK_UP, LOOK_UP_GAP},
 };
 use crate::{
     error::{Cause, SessionEnd},
-    health::Recovery,
     node::{
         codec::Invocation,
         context::Context,
@@ -31,12 +32,7 @@ use crate::{
         info::{self, Replication},
         timing::{SILENT_REPLICA, timeout_at},
     },
-    proto::{
-        id::digest,
-        nodes::{NodeClock, Takeover, TermInfo},
-        time::Time,
-        timing::as_millis,
-    },
+    proto::{id::digest, nodes::NodeClock, time::Time, timing::as_millis},
     runtime::Rng,
 };
 
@@ -46,24 +42,7 @@ const MOST_LOOK_UPS: usize = 16;
 /// Set once the client has no valid vote and wants to leave: the node's highest counter.
 pub(in crate::node) type Leaving = watch::Receiver<Option<u64>>;
 
-/// What a client reports of a term.
-#[derive(Clone, Debug, Default)]
-pub(in crate::node) struct TermState {
-    /// Empty if the server has no terms, or no client has begun this one.
-    pub(in crate::node) id: String,
-    pub(in crate::node) joined: Time,
-    pub(in crate::node) takeover: Option<Takeover>,
-    /// Set if the term began with a failover.
-    pub(in crate::node) recovery: Option<Recovery>,
-    pub(in crate::node) objection: Option<Objection>,
-    /// Whether the client has yet to check in.
-    pub(in crate::node) is_awaited: bool,
-    /// Set until the client is admitted: by when the entries of all older members will have ended.
-    pub(in crate::node) admitted_by: Option<Time>,
-    /// Set for a member.
-    pub(in crate::node) info: Option<TermInfo>,
-}
-
+/// The background work for the session of `primary`.
 pub(in crate::node) struct Task<'a> {
     pub(in crate::node) primary: &'a Primary,
     pub(in crate::node) discovery: &'a Discovery,
@@ -74,41 +53,47 @@ impl Task<'_> {
     /// Joins the primary's term, or begins a term if the primary is new. `member` is the client's
     /// last membership, which ends unless it belongs to this term.
     pub(in crate::node) async fn join(&self, member: &mut Option<Member>) -> Result<(), Cause> {
-        if self.primary.kind != Kind::Member {
+        let Primary {
+            kind,
+            server,
+            session,
+            ..
+        } = self.primary;
+        if *kind != Kind::Member {
             *member = None;
             return Ok(());
         }
-        let last = member.as_ref().map_or("", |it| &it.id);
-        let join = self
+
+        let id_for_new_term = Rng.uuid().to_string();
+        let previous_id = member.as_ref().map(Member::id);
+        let call = self
             .invocation("join")
-            .with("term", Rng.uuid().to_string())
-            .with("member", last);
-        let reading = self.introduce(join).await?;
-        let name = self
-            .context
-            .settings
-            .client_name
-            .as_deref()
-            .unwrap_or_default();
-        let id = || format!("{}:{name}", Rng.uuid());
-        let Primary {
-            server, session, ..
-        } = self.primary;
-        *member = Some(Member::join(member.take(), reading, server, session.id, id));
+            .with("term", id_for_new_term)
+            .with("member", previous_id);
+        let reading = self.introduce(call).await?;
+
+        // The client's name tells an operator who a later term is waiting for.
+        let name = self.context.settings.client_name.as_deref().unwrap_or("");
+        let new_id = || format!("{}:{name}", Rng.uuid());
+        *member = Some(Member::join(
+            member.take(),
+            reading,
+            server,
+            session.id,
+            new_id,
+        ));
         Ok(())
     }
 
     /// Reads the term as a client would find it, and changes nothing.
     pub(in crate::node) async fn inspect(&self) -> Result<TermState, Cause> {
-        let reading = self
-            .introduce(self.invocation("inspect").with("term", ""))
-            .await?;
-        let (takeover, recovery) = (reading.takeover(&self.primary.server), reading.recovery());
+        let reading = self.introduce(self.invocation("inspect")).await?;
+
         Ok(TermState {
-            id: reading.record.id,
-            joined: reading.heard,
-            takeover,
-            recovery,
+            takeover: takeover_on_joining(&reading, &self.primary.server),
+            recovery: reading.recovery(),
+            joined: reading.heard_at,
+            id: reading.record.id.unwrap_or_default(),
             ..TermState::default()
         })
     }
@@ -121,234 +106,268 @@ impl Task<'_> {
         leaving: Leaving,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
-        let is_due = Notify::new();
-        let term = async {
-            match (member, self.primary.kind) {
-                (Some(member), _) => self.keep(member, leaving, &is_due, report).await,
-                (None, Kind::Observer) => self.observe(report).await,
-                (None, _) => {
-                    report(TermState::default());
-                    pending().await
-                }
+        let wants_look_up = Notify::new();
+        let follow_term = async {
+            if let Some(member) = member {
+                return self.keep(member, leaving, &wants_look_up, report).await;
             }
+            if self.primary.kind == Kind::Observer {
+                return self.observe(report).await;
+            }
+
+            // A server without terms has nothing more to report.
+            report(TermState::default());
+            pending().await
         };
+
         tokio::select! {
             biased;
-            end = term => end,
-            never = self.hurry_replicas() => never,
-            () = self.look_up(&is_due) => if self.primary.kind.has_terms() { SessionEnd::Deposed } else { SessionEnd::Moved },
+            end = follow_term => end,
+            never = self.hurry_replicas() => match never {},
+            end = self.look_up(&wants_look_up) => end,
         }
     }
 
     /// Removes the client's entry, so that no successor awaits it. Returns the membership if the
     /// server has refused. Otherwise the entry may be gone, and the client must never check in.
     pub(in crate::node) async fn leave(&self, member: Member) -> Option<Member> {
-        let leave = self
-            .invocation("leave")
-            .with("term", &member.reading.record.id)
-            .with("member", &member.id);
-        let reply = self
-            .in_time(self.primary.session.invoke(&leave))
-            .await
-            .and_then(record::parse);
-        match reply {
+        let call = member.identify(self.invocation("leave"));
+        let reply = self.in_time(self.primary.session.invoke(&call)).await;
+
+        match reply.and_then(record::parse) {
             // The record belongs to another term, so the script has changed nothing.
             Ok(None) => Some(member),
-            Err(error) if error.has_not_run() => Some(member),
+            Err(cause) if cause.has_not_run() => Some(member),
             Ok(Some(_)) | Err(_) => None,
         }
     }
 
-    /// Prompts the replicas whenever the driver has a backlog of releases (R16). Never returns.
-    async fn hurry_replicas(&self) -> SessionEnd {
+    /// Prompts the replicas whenever the driver has a backlog of releases (R16).
+    async fn hurry_replicas(&self) -> Infallible {
         loop {
             self.primary.wants_replication.notified().await;
             self.primary.replicate().await;
+
             // The backlog may consist of releases that no acknowledgement clears.
             sleep(ACKNOWLEDGEMENT).await;
         }
     }
 
-    /// Looks the primary up when `is_due` is notified or a look-up is [due](look_up::due). Returns
-    /// when a look-up leads to another server.
-    async fn look_up(&self, is_due: &Notify) {
-        let (
-            Primary {
-                session,
-                kind,
-                primary_lease,
-                ..
-            },
-            clock,
-        ) = (self.primary, self.context.clock);
-        let (mut open, mut last, jitter) = (
-            FuturesUnordered::new(),
-            primary_lease.get().confirmed,
-            Rng.up_to(LONE_LOOK_UP),
-        );
+    // ---- Look-ups
+
+    /// Looks the primary up whenever that is due or wanted. Returns when a look-up leads to another
+    /// server.
+    async fn look_up(&self, wants_look_up: &Notify) -> SessionEnd {
+        let primary_lease = &self.primary.primary_lease;
+        let mut last_began_at = primary_lease.get().confirmed_at;
+        let jitter = Rng.up_to(LONE_LOOK_UP);
+
+        // Look-ups overlap, so that a slow one does not let the primary lease run out.
+        let mut look_ups = FuturesUnordered::new();
         loop {
-            let next = async {
-                clock.sleep_until(last.plus(LOOK_UP_GAP)).await;
-                tokio::select! {
-                    biased;
-                    () = is_due.notified() => {}
-                    () = primary_lease.sleep(|it, now| look_up::due(*kind, it, last, jitter, now)) => {}
-                }
-            };
+            let has_room = look_ups.len() < MOST_LOOK_UPS;
             tokio::select! {
                 biased;
-                Some((began, is_current)) = open.next() => match is_current {
-                    Ok(true) => {
-                        primary_lease.confirm(began);
-                        // Share it with the other clients at once, so that they need none of their
-                        // own.
-                        self.primary.wants_refresh.notify_one();
+                Some((began_at, outcome)) = look_ups.next() => {
+                    if let Some(end) = self.on_look_up(began_at, outcome) {
+                        return end;
                     }
-                    Ok(false) => return,
-                    Err(error) => primary_lease.fail(error),
-                },
-                () = next, if open.len() < MOST_LOOK_UPS => {
-                    let began = clock.now();
-                    open.push(async move { (began, look_up::finds(session, self.discovery, self.context).await) });
-                    last = began;
+                }
+                () = self.next_look_up(last_began_at, jitter, wants_look_up), if has_room => {
+                    last_began_at = self.context.clock.now();
+                    look_ups.push(self.look_up_once(last_began_at));
                 }
             }
         }
     }
+
+    /// Waits until the next look-up is [due](look_up::due) or wanted.
+    async fn next_look_up(&self, last_began_at: Time, jitter: Duration, wants_look_up: &Notify) {
+        let earliest = last_began_at.plus(LOOK_UP_GAP);
+        self.context.clock.sleep_until(earliest).await;
+
+        let due = |confirmation: &Confirmation, now| {
+            look_up::due(self.primary.kind, confirmation, last_began_at, jitter, now)
+        };
+        tokio::select! {
+            biased;
+            () = wants_look_up.notified() => {}
+            () = self.primary.primary_lease.sleep(due) => {}
+        }
+    }
+
+    /// Makes a look-up. Returns `began_at`, and whether the look-up has led to the session's server.
+    async fn look_up_once(&self, began_at: Time) -> (Time, Result<bool, Cause>) {
+        let outcome = look_up::finds(&self.primary.session, self.discovery, self.context).await;
+        (began_at, outcome)
+    }
+
+    /// Records the outcome of a look-up. Returns why the session must end, if it must.
+    fn on_look_up(&self, began_at: Time, outcome: Result<bool, Cause>) -> Option<SessionEnd> {
+        match outcome {
+            Ok(true) => {
+                self.primary.primary_lease.confirm(began_at);
+                // Share it with the other clients at once, so that they need none of their own.
+                self.primary.wants_refresh.notify_one();
+                None
+            }
+            Ok(false) if self.primary.kind.has_terms() => Some(SessionEnd::Deposed),
+            Ok(false) => Some(SessionEnd::Moved),
+            Err(cause) => {
+                self.primary.primary_lease.fail(cause);
+                None
+            }
+        }
+    }
+
+    // ---- Membership
 
     /// Keeps the client a member. Returns when the term or the membership is over.
     async fn keep(
         &self,
         member: &mut Member,
         mut leaving: Leaving,
-        is_due: &Notify,
+        wants_look_up: &Notify,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
-        let (
-            Primary {
-                session,
-                primary_lease,
-                server,
-                reclaimed,
-                ..
-            },
-            clock,
-        ) = (self.primary, self.context.clock);
+        let primary = self.primary;
+
         loop {
-            let (sent, vouched, leaves) =
-                (clock.now(), member.vouched, *leaving.borrow_and_update());
-            // A client that is not admitted cannot send its releases, and must not wait to do so.
-            let has_released =
-                self.primary.has_released() || !member.is_admitted() && member.check_in.is_none();
-            let outcome = self
-                .refresh(member, leaves.or(reclaimed.get().copied()))
-                .await;
-            primary_lease.set_refresh_failure(outcome.as_ref().err().cloned());
-            match outcome {
-                Ok(MemberEntry::Missing) => return SessionEnd::Expelled,
-                Ok(MemberEntry::Registered | MemberEntry::Admitted)
-                    if leaves.is_some() && member.may_leave() && has_released =>
-                {
-                    return SessionEnd::Left;
-                }
-                Ok(_)
-                    if !member.is_admitted()
-                        && clock.now().since(member.joined) < SLOW_ADMISSION => {}
-                Ok(_) => report(TermState {
-                    id: member.reading.record.id.clone(),
-                    joined: member.joined,
-                    takeover: member.takeover,
-                    recovery: member.reading.recovery(),
-                    objection: member.objection,
-                    is_awaited: member.check_in.is_some(),
-                    info: Some(member.info),
-                    admitted_by: (!member.is_admitted())
-                        .then(|| member.joined.plus(server.timing.entry_ttl)),
-                }),
-                Err(error) if error.is_deposed() => return SessionEnd::Deposed,
-                // Later replies may belong to other calls, and no caller would notice.
-                Err(Cause::Garbled) => return SessionEnd::Garbled,
-                Err(Cause::TimedOut) if !member.is_admitted() => return SessionEnd::Silent,
-                // A failover may be under way, and must not wait for an idle client.
-                Err(_) => {
-                    primary_lease.need();
-                    session.liveness.wants_heartbeat.notify_one();
+            let began_at = self.context.clock.now();
+
+            // A client that is leaving has no votes to restore, so it checks in right away.
+            let counter_on_leaving = *leaving.borrow_and_update();
+            let max_counter = counter_on_leaving.or(primary.reclaimed());
+            let departure =
+                member.begin_refresh(counter_on_leaving.is_some(), primary.has_released());
+
+            let outcome = self.refresh(member, max_counter).await;
+            let outcome = outcome.as_ref().copied();
+            primary
+                .primary_lease
+                .set_refresh_failure(outcome.err().cloned());
+
+            match member.on_refresh(outcome, departure, self.context.clock.now()) {
+                Action::End(end) => return end,
+                Action::Report => report(member.state(&primary.server)),
+                Action::KeepQuiet => {}
+                Action::CheckServer => {
+                    // A failover may be under way, and must not wait for an idle client.
+                    primary.primary_lease.need();
+                    primary.session.liveness.wants_heartbeat.notify_one();
                 }
             }
+
             if member.must_look_up() {
-                is_due.notify_one();
+                wants_look_up.notify_one();
             }
-            if !member.is_admitted() || self.primary.replicated.receiver_count() > 0 {
-                self.prompt_replicas(&member.reading.replication).await;
+            if !member.is_admitted() || primary.awaits_replicas() {
+                self.prompt_replicas(&member.reading().replication).await;
             }
-            tokio::select! {
-                biased;
-                () = self.primary.wants_refresh.notified() => {}
-                Ok(()) = leaving.changed() => {}
-                () = primary_lease.sleep(|it, now| sent.plus(member.interval(sent, vouched, it.is_idle(now)))) => {}
-            }
+            self.next_refresh(member, began_at, &mut leaving).await;
+        }
+    }
+
+    /// Waits until the refresh after the one begun at `last_began_at` is due or wanted.
+    async fn next_refresh(&self, member: &Member, last_began_at: Time, leaving: &mut Leaving) {
+        let due = |confirmation: &Confirmation, now| {
+            let interval = member.interval(last_began_at, confirmation.is_idle(now));
+            last_began_at.plus(interval)
+        };
+        tokio::select! {
+            biased;
+            () = self.primary.wants_refresh.notified() => {}
+            Ok(()) = leaving.changed() => {}
+            () = self.primary.primary_lease.sleep(due) => {}
         }
     }
 
     /// Prolongs the client's entry, shares its latest look-up, and adopts the latest of any client.
     /// Checks in if there is a `max_counter`, which means that no vote is left to restore.
-    async fn refresh(
-        &self,
-        member: &mut Member,
-        max_counter: Option<u64>,
-    ) -> Result<MemberEntry, Cause> {
-        let Context {
-            clock, settings, ..
-        } = self.context;
+    async fn refresh(&self, member: &mut Member, max_counter: Option<u64>) -> Result<(), Cause> {
         let Primary {
             primary_lease,
             server,
             ..
         } = self.primary;
+        let clock = self.context.clock;
+
         // A replica that left during a silence must be in the record before a write can count as
         // replicated (S10).
-        if clock.now().since(member.reading.heard) > SILENT_REPLICA {
-            let (replication, heard) = (self.replication().await?, clock.now());
-            member.read_replicas(replication, heard, server);
+        if clock.now().since(member.reading().heard_at) > SILENT_REPLICA {
+            let replication = self.replication().await?;
+            member.read_replicas(replication, clock.now(), server);
         }
-        let (sent, last) = (clock.now(), &member.reading);
+
+        let sent_at = clock.now();
+        let call = self.refresh_call(member.reading(), sent_at);
+        let reading = self
+            .update(&member.refresh(call, sent_at, max_counter))
+            .await?;
+
+        // A replica that has left may have been promoted, so even an idle client needs look-ups.
+        if reading.replication.attachments != member.reading().replication.attachments {
+            primary_lease.need();
+        }
+
+        let has_entry = member.handle_refresh(reading, sent_at, max_counter.is_some(), server);
+        if has_entry {
+            self.renew_primary_lease(member, sent_at);
+        }
+        Ok(())
+    }
+
+    /// The arguments of a refresh that do not depend on the membership. `last` is the previous
+    /// reading.
+    fn refresh_call(&self, last: &Reading, now: Time) -> Invocation {
+        let Primary {
+            primary_lease,
+            server,
+            ..
+        } = self.primary;
+
+        // The record keeps look-ups on the server's clock, of which the last reply gives a bound.
         let server_clock = NodeClock {
             micros: last.record.now * 1000,
-            at: last.heard,
+            at: last.heard_at,
         };
-        let shared_age = if primary_lease.get().is_idle(sent) {
+        let confirmed = server_clock.time_at(primary_lease.get().confirmed_at, server.drift);
+
+        let is_idle = primary_lease.get().is_idle(now);
+        let look_up_age = if is_idle {
             IDLE_SHARED_AGE
         } else {
             LOOK_UP_GAP
         };
-        let refresh = record::with_replicas(self.invocation("refresh"), &last.replication)
-            .with("route", format!("{:x}", digest(&self.discovery.name())))
-            .with(
-                "confirmed",
-                server_clock.at(primary_lease.get().confirmed, server.drift) / 1000,
-            )
-            .with("look_up_age", as_millis(shared_age))
+        let route = format!("{:x}", digest(&self.discovery.name()));
+
+        self.invocation("refresh")
+            .with("attachments", attachments(&last.replication))
+            .with("route", route)
+            .with("confirmed", confirmed.as_millis())
+            .with("look_up_age", as_millis(look_up_age))
             .with("look_up_gap", as_millis(LOOK_UP_GAP))
             .with("primary_lease", as_millis(server.timing.primary_lease))
-            .with("entry_ttl", as_millis(server.timing.entry_ttl));
-        let reading = self
-            .update(&member.refresh(refresh, sent, max_counter))
-            .await?;
-        // A replica that has left may have been promoted.
-        if reading.replication.attachments != last.replication.attachments {
-            primary_lease.need();
-        }
-        if member.handle_refresh(reading, sent, max_counter.is_some(), server) {
-            // The server measured the age after the refresh was sent, however long the reply took.
-            primary_lease
-                .confirm(sent.minus(settings.timing.by_a_slow_clock(member.reading.age())));
-            primary_lease.refresh(sent);
+            .with("entry_ttl", as_millis(server.timing.entry_ttl))
+    }
 
-            let progress = member.progress(sent, server);
-            member.note_progress(progress, primary_lease.get().confirmed, server);
-            self.primary.replicated.send_replace(member.info.replicated);
-        }
-        Ok(member.reading.record.entry)
+    /// Takes in a refresh that was sent at `sent_at`, and has found the member's entry.
+    fn renew_primary_lease(&self, member: &mut Member, sent_at: Time) {
+        let Primary {
+            primary_lease,
+            server,
+            ..
+        } = self.primary;
+
+        // The server measured the age after the refresh was sent, however long the reply took.
+        let timing = &self.context.settings.timing;
+        let look_up_age = timing.by_a_slow_clock(member.reading().look_up_age());
+        primary_lease.confirm(sent_at.minus(look_up_age));
+        primary_lease.refresh(sent_at);
+
+        let confirmed_at = primary_lease.get().confirmed_at;
+        let replicated_until = member.note_progress(sent_at, confirmed_at, server);
+        self.primary.set_replicated_until(replicated_until);
     }
 
     /// Reports the term's pause, without joining the term.
@@ -356,60 +375,62 @@ impl Task<'_> {
         loop {
             match self.inspect().await {
                 // No pause runs until a client begins the term.
-                Ok(term) => report(if term.id.is_empty() {
-                    TermState::default()
-                } else {
-                    term
-                }),
-                Err(error) if error.is_deposed() => return SessionEnd::Deposed,
+                Ok(term) if term.id.is_empty() => report(TermState::default()),
+                Ok(term) => report(term),
+                Err(cause) if cause.is_deposed() => return SessionEnd::Deposed,
                 Err(_) => self.primary.session.liveness.wants_heartbeat.notify_one(),
             }
             sleep(LOOK_UP_GAP).await;
         }
     }
 
+    // ---- Calls
+
     fn invocation(&self, action: &str) -> Invocation {
         Invocation::term(&self.context.settings.key_prefix, action)
-            .with("epoch", self.primary.session.endpoint.epoch())
     }
 
     /// Runs an action that decides whether a term must begin, and tells it about the server.
     async fn introduce(&self, call: Invocation) -> Result<Reading, Cause> {
-        let (
-            Primary {
-                session, server, ..
-            },
-            replication,
-        ) = (self.primary, self.replication().await?);
-        let call = record::with_replicas(call, &replication)
+        let Primary {
+            session, server, ..
+        } = self.primary;
+        let replication = self.replication().await?;
+        let uptime = self.context.clock.now().since(server.serves_since);
+
+        // No client takes a server that sentinels or shards have named for a lone one.
+        let lone_votes = if self.discovery.is_group() {
+            Duration::ZERO
+        } else {
+            server.timing.lone_votes
+        };
+
+        let mut call = call
+            .with("attachments", attachments(&replication))
             .with("run", &session.found.run_id)
             .with("replid", &replication.id)
             .with("former", &replication.former_id)
-            .with("cluster", session.connection.tag())
+            .with("epoch", session.endpoint.epoch())
             .with("delay", as_millis(server.timing.delay))
             .with("grace", as_millis(server.timing.grace))
-            .with(
-                "uptime",
-                as_millis(self.context.clock.now().since(server.serves_since)),
-            )
-            .with(
-                "lone_votes",
-                if self.discovery.is_group() {
-                    0
-                } else {
-                    as_millis(server.timing.lone_votes)
-                },
-            );
+            .with("uptime", as_millis(uptime))
+            .with("lone_votes", as_millis(lone_votes));
+        if session.connection.tag().is_some() {
+            call = call.with("is_cluster", 1);
+        }
         self.update(&call).await
     }
 
     /// Runs the term record's script. Fails unless the server is still the primary of that term.
     async fn update(&self, call: &Invocation) -> Result<Reading, Cause> {
         let reply = self.in_time(self.primary.session.invoke(call)).await?;
-        let (heard, replication) = (self.context.clock.now(), self.replication().await?);
+        let heard_at = self.context.clock.now();
+
+        // The replicas are read after the script, so that the offset covers the script's writes.
+        let replication = self.replication().await?;
         let record = record::parse(reply)?.ok_or_else(Cause::deposed)?;
         Ok(Reading {
-            heard,
+            heard_at,
             record,
             replication,
         })
@@ -419,54 +440,51 @@ impl Task<'_> {
     /// the primary of the stream of writes that the handshake found.
     async fn replication(&self) -> Result<Replication, Cause> {
         let session = &self.primary.session;
-        let replies = session
-            .connection
-            .requests(["replication", "stats"].map(info::command).into());
-        let replies = self
-            .in_time(async { replies.await.map_err(|it| error::failure(&it)) })
-            .await?;
+        let commands = vec![info::command("replication"), info::command("stats")];
+        let request = async {
+            let replies = session.connection.requests(commands).await;
+            replies.map_err(|failure| error::failure(&failure))
+        };
+        let replies = self.in_time(request).await?;
+
         let [replication, stats] = replies.try_into().map_err(|_| Cause::Garbled)?;
-        let replication = replication.map_err(|error| error::failure(&error))?;
-        let replication = info::replication(&replication).ok_or(Cause::Garbled)?;
-        if !replication.is_primary
-            || session
-                .found
-                .replication
-                .as_ref()
-                .is_none_or(|it| it.id != replication.id)
-        {
+        let replication = replication.map_err(|failure| error::failure(&failure))?;
+        let mut replication = info::replication(&replication).ok_or(Cause::Garbled)?;
+
+        let at_handshake = session.found.replication.as_ref();
+        let is_same_stream = at_handshake.is_some_and(|first| first.id == replication.id);
+        if !replication.is_primary || !is_same_stream {
             return Err(Cause::deposed());
         }
-        let attachments = stats
-            .ok()
-            .and_then(|stats| info::attachments(&replication, &stats));
-        Ok(Replication {
-            attachments,
-            ..replication
-        })
+
+        // A service may hide its statistics. Newcomers are then admitted by other members only.
+        let stats = stats.ok();
+        replication.attachments = stats.and_then(|stats| info::attachments(&replication, &stats));
+        Ok(replication)
     }
 
     /// Makes the replicas acknowledge now, instead of within a second. The server may refuse.
     async fn prompt_replicas(&self, replication: &Replication) {
+        // `WAIT` blocks the connection, so it must end well before other calls time out.
         let limit = ACKNOWLEDGEMENT.min(self.context.settings.timing.node_timeout / 2);
-        let wait = cmd("WAIT")
-            .arg(replication.heard_replicas())
-            .arg(as_millis(limit))
-            .clone();
-        let _ = self
-            .in_time(async { Ok(self.primary.session.connection.request(&wait).await) })
-            .await;
+        let mut wait = cmd("WAIT");
+        wait.arg(replication.heard_replicas()).arg(as_millis(limit));
+
+        let request = async { Ok(self.primary.session.connection.request(&wait).await) };
+        let _ = self.in_time(request).await;
     }
 
+    /// Awaits a call, and fails with [`Cause::TimedOut`] after two node timeouts.
     async fn in_time<T>(&self, call: impl Future<Output = Result<T, Cause>>) -> Result<T, Cause> {
-        let Context {
-            clock, settings, ..
-        } = self.context;
-        timeout_at(
-            *clock,
-            clock.now().plus(settings.timing.node_timeout * 2),
-            call,
-        )
-        .await
+        let clock = self.context.clock;
+        let deadline = clock
+            .now()
+            .plus(self.context.settings.timing.node_timeout * 2);
+        timeout_at(clock, deadline, call).await
     }
+}
+
+/// The argument that tells `term.lua` about the server's replicas.
+fn attachments(replication: &Replication) -> &str {
+    replication.attachments.as_deref().unwrap_or("-")
 }

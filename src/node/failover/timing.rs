@@ -63,8 +63,9 @@ pub(super) const LONE_CHECK_AGE: Duration = Duration::from_secs(5);
 /// The durations that all clients of a node must agree on. Each allows for the drift of clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TermTiming {
-    /// The longest that a reply keeps a vote valid, and how long to wait until that is surely over.
+    /// The longest that a reply keeps a vote valid.
     pub(crate) restart_grace: Duration,
+    /// How long to wait until that is surely over.
     pub(crate) grace: Duration,
     /// How long after a look-up a reply counts.
     pub(crate) primary_lease: Duration,
@@ -87,14 +88,17 @@ impl TermTiming {
         let timing = &settings.timing;
         let primary_lease = if is_group { GROUP_LEASE } else { ADDRESS_LEASE };
         let delay = timing.by_a_slow_clock(primary_lease + lag);
-        let votes = (timing.restart_grace + primary_lease).max(LONGEST_GAP);
+
+        // A reply counts for a primary lease after a refresh, and its vote is valid for a grace.
+        let vote_lifetime = (primary_lease + timing.restart_grace).max(LONGEST_GAP);
+
         Self {
             restart_grace: timing.restart_grace,
             grace: timing.grace(),
             primary_lease,
             delay,
-            entry_ttl: timing.by_a_slow_clock(votes + PROLONG),
-            lone_votes: timing.by_a_slow_clock(votes + LONE_CHECK_AGE),
+            entry_ttl: timing.by_a_slow_clock(vote_lifetime + PROLONG),
+            lone_votes: timing.by_a_slow_clock(vote_lifetime + LONE_CHECK_AGE),
             // Sentinels, too, may name the old primary for some seconds after a promotion.
             unsettled: ANNOUNCEMENT + settings.address_lag,
         }

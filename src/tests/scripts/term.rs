@@ -1,6 +1,8 @@
 //! `term.lua` against its header. A real server and a memory node's store run each call, and must
 //! agree on the reply and on the keys. The simulation shows that the rules are safe.
 
+use std::time::Duration;
+
 use redis::{Value, from_redis_value};
 
 use super::subject::{MINUTE, Subject};
@@ -11,7 +13,7 @@ use crate::{
         codec::{self, Invocation},
         failover::record::{self, MemberEntry, TermCause, TermRecord},
     },
-    proto::resource::term_keys,
+    proto::{resource::term_keys, time::Time},
     testing::store::Store,
     tests::invoke,
 };
@@ -24,7 +26,7 @@ const ENTRY_TTL: u64 = GRACE + PRIMARY_LEASE;
 
 /// A join on the server `run`, whose stream of writes is `replid`. A new term is named after both.
 fn join(run: &str, replid: &str) -> Invocation {
-    action("join", run, replid)
+    action("join", run, replid).with("term", format!("{run}{replid}"))
 }
 
 fn action(name: &str, run: &str, replid: &str) -> Invocation {
@@ -35,10 +37,7 @@ fn action(name: &str, run: &str, replid: &str) -> Invocation {
         .with("delay", DELAY)
         .with("grace", GRACE)
         .with("uptime", 2 * GRACE);
-    with_a_replica(times)
-        .with("term", format!("{run}{replid}"))
-        .with("lone_votes", 0)
-        .with("member", "")
+    with_a_replica(times).with("lone_votes", 0)
 }
 
 fn with_a_replica(call: Invocation) -> Invocation {
@@ -86,11 +85,11 @@ impl Group {
             .with("route", "r")
     }
 
-    fn entry(&mut self, call: Invocation) -> MemberEntry {
+    fn entry(&mut self, call: Invocation) -> Option<MemberEntry> {
         self.run(call).expect("its term").entry
     }
 
-    fn register(&mut self, member: &str) -> MemberEntry {
+    fn register(&mut self, member: &str) -> Option<MemberEntry> {
         self.entry(self.refresh(member).with("register", 1))
     }
 
@@ -198,12 +197,12 @@ fn l10_a_term_goes_on_if_its_replicas_changed_while_no_client_was_there() {
     group.later(DELAY + MINUTE);
 
     let refresh = group.refresh("x").with("attachments", "1/2/0");
-    assert_eq!(group.entry(refresh), MemberEntry::Admitted);
+    assert_eq!(group.entry(refresh), Some(MemberEntry::Admitted));
 
     let join = join("a", "1")
         .with("term", "another")
         .with("attachments", "0/2/0");
-    assert_eq!(group.run(join).expect("a term").id, "a1");
+    assert_eq!(group.run(join).expect("a term").id.as_deref(), Some("a1"));
 }
 
 #[test]
@@ -227,10 +226,7 @@ fn s9_a_term_shares_the_latest_look_up_of_a_route_that_is_not_in_the_future_and_
     }
     let stale = group.refresh("x");
     group.promote();
-    assert_eq!(
-        group.entry(group.refresh("x").with("confirmed", 0)),
-        MemberEntry::Unknown
-    );
+    assert_eq!(group.entry(group.refresh("x").with("confirmed", 0)), None);
     assert_eq!(group.run(stale), None);
 }
 
@@ -243,7 +239,7 @@ fn one_client_at_a_time_is_given_a_look_up_that_is_due() {
             group
                 .run(group.refresh(member).with("confirmed", 0))
                 .expect("its term")
-                .looks_up
+                .must_look_up
         };
         assert_eq!(["x", "y"].map(looks_up), expected);
     }
@@ -254,22 +250,18 @@ fn one_client_at_a_time_is_given_a_look_up_that_is_due() {
 fn s9_a_newcomer_needs_admission_after_the_replication_id_has_changed() {
     let mut group = Group::with(&["x"]);
     group.run(join("a", "3").with("lone_votes", ENTRY_TTL));
-    assert_eq!(group.register("y"), MemberEntry::Registered);
+    assert_eq!(group.register("y"), Some(MemberEntry::Registered));
 }
 
 #[test]
 fn an_inspection_begins_no_term_and_reports_an_objection() {
     let mut group = Group::with(&["x"]);
-    let inspect = || {
-        action("inspect", "b", "2")
-            .with("former", "1")
-            .with("term", "")
-    };
+    let inspect = || action("inspect", "b", "2").with("former", "1");
     let before = group.fake.clone();
     let record = group.run(inspect()).expect("a term");
     assert_eq!(
-        (&*record.id, record.recovery, &group.fake),
-        ("", awaiting(&["x"]), &before)
+        (record.id, record.recovery, &group.fake),
+        (None, awaiting(&["x"]), &before)
     );
     group.promote();
     group.run(group.refresh("y").with("objection", "late"));
@@ -283,12 +275,9 @@ fn an_inspection_begins_no_term_and_reports_an_objection() {
 fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
     let mut group = Group::with(&["x", "y"]);
     group.later(ENTRY_TTL + MINUTE);
-    assert_eq!(
-        group.entry(group.refresh("y").with("confirmed", 0)),
-        MemberEntry::Unknown
-    );
-    assert_eq!(group.entry(group.refresh("x")), MemberEntry::Admitted);
-    assert_eq!(group.entry(group.refresh("y")), MemberEntry::Missing);
+    assert_eq!(group.entry(group.refresh("y").with("confirmed", 0)), None);
+    assert_eq!(group.entry(group.refresh("x")), Some(MemberEntry::Admitted));
+    assert_eq!(group.entry(group.refresh("y")), Some(MemberEntry::Missing));
 }
 
 #[test]
@@ -296,16 +285,16 @@ fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() 
     let mut group = Group::with(&["x"]);
     assert_eq!(
         ["y", "z"].map(|it| group.register(it)),
-        [MemberEntry::Registered; 2]
+        [Some(MemberEntry::Registered); 2]
     );
-    assert_eq!(group.record.steady_attachments, "1/1/0");
+    assert_eq!(group.record.steady_attachments.as_deref(), Some("1/1/0"));
     group.run(group.refresh("z").with("attachments", "1/2/0"));
-    assert_eq!(group.record.steady_attachments, "");
+    assert_eq!(group.record.steady_attachments, None);
 
     group.run(group.refresh("x").with("vouched", 2));
     assert_eq!(
         ["y", "z"].map(|it| group.register(it)),
-        [MemberEntry::Admitted, MemberEntry::Registered]
+        [Some(MemberEntry::Admitted), Some(MemberEntry::Registered)]
     );
     for member in ["id:x", "id:y"] {
         group.run(
@@ -314,7 +303,7 @@ fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() 
                 .with("member", member),
         );
     }
-    assert_eq!(group.register("z"), MemberEntry::Admitted);
+    assert_eq!(group.register("z"), Some(MemberEntry::Admitted));
 }
 
 #[test]
@@ -322,15 +311,26 @@ fn s9_a_term_opens_early_when_all_have_checked_in_and_the_clock_is_above_their_t
     let mut group = Group::with(&["x", "y"]);
     let record = group.promote();
     assert_eq!(
-        (record.inherited, record.refreshed, record.recovery),
-        (2, 7, awaiting(&["x", "y"]))
+        (
+            record.inherited_serial,
+            record.prolonged_at,
+            record.recovery
+        ),
+        (
+            2,
+            Some(Time::ORIGIN.plus(Duration::from_millis(7))),
+            awaiting(&["x", "y"])
+        )
     );
     assert_eq!(group.check_in("x", 1), awaiting(&["y"]));
     assert_eq!(group.check_in("y", 1), Recovery::Early);
 
     let mut group = Group::with(&["x"]);
     let now = group.promote().now;
-    assert_eq!(group.check_in("x", (now + MINUTE) * 1000), awaiting(&[]));
+    assert_eq!(
+        group.check_in("x", (now + MINUTE) * 1000),
+        Recovery::ClockBehind
+    );
 }
 
 #[test]
