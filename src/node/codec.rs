@@ -56,8 +56,7 @@ impl Script {
     pub(super) const PRELOADED: [Self; 4] =
         [Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
-    /// The script without its comments. It has to stay below 16 KiB: a server that wants a password
-    /// closes the connection on anything longer, instead of replying `NOAUTH`.
+    /// The script without its comments.
     pub(crate) fn code(self) -> &'static str {
         static CODES: LazyLock<[String; 6]> = LazyLock::new(|| Script::ALL.map(Script::assemble));
         &CODES[self as usize]
@@ -752,9 +751,11 @@ mod tests {
         Invocation::list("", 0).replies(reply, drop)
     }
 
+    /// These are sent before the client knows whether the server wants a password. Such a server
+    /// closes the connection on anything longer, instead of replying `NOAUTH`.
     #[test]
-    fn every_script_is_below_16_kib() {
-        for script in Script::ALL {
+    fn the_scripts_of_the_first_round_trip_are_below_16_kib() {
+        for script in Script::PRELOADED {
             assert!(
                 script.code().len() < 16 * 1024,
                 "{script:?}: {}",

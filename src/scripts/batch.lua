@@ -4,7 +4,7 @@
 -- KEYS    for each command, the keys of common.lua; then the shared counter, if there is one. In a
 --         cluster, one more follows, which is not used.
 -- ARGV    the deadline; 'own', 'shared' or 'both' for the counters; and for each command:
---           name     one of NAMES, or one that free.lua may finish: 'lock' and 'try lock' for the
+--           name     one of HANDLERS, or one that free.lua may finish: 'lock' and 'try lock' for the
 --                    first round of a writer, and 'unlock' for a writer's release
 --           id       the request's holder id
 --           numbers  these, separated by spaces. Those that do not apply are '-', or are left off
@@ -30,29 +30,60 @@
 -- pushes  '<expiry> <counter> <id>' announces a vote (R3).
 --         '0 <counter> <id>' prompts the request to query the node.
 
-local NAMES = {
-  enqueue = enqueue, try = enqueue, ['give back'] = enqueue, confirm = confirm, repair = confirm, release = release,
+-- The function that runs each command.
+local HANDLERS = {
+  enqueue = enqueue,
+  try = enqueue,
+  ['give back'] = enqueue,
+  confirm = confirm,
+  repair = confirm,
+  release = release,
 }
+
+-- What the commands of the fast path are called here.
 local SYNONYMS = { lock = 'enqueue', ['try lock'] = 'try', unlock = 'release' }
 
-local function run(index)
+-- Reads the command with this index from ARGV.
+local function read_command(index)
   local name, id, numbers = unpack(ARGV, 3 * index, 3 * index + 2)
-  local ttl, hint, expiry, floor, ticket, since = string.match(numbers, '^(%S*) ?(%S*) ?(%S*) ?(%S*) ?(%S*) ?(%S*)')
-  local lock = open(stride * (index - 1) + 1, kind_of(id), stride == 4)
-  name = SYNONYMS[name] or name
-  local reply = NAMES[name](lock, {
-    index = index, name = name, id = id, ticket = tonumber(ticket), floor = tonumber(floor) or 0,
-    hint = tonumber(hint) or 0, ttl = tonumber(ttl), expiry = tonumber(expiry), since = tonumber(since),
-  })
-  close(lock)
-  return is_foreign(lock.owner) and { 'foreign', reply } or reply
+  local ttl, hint, expiry, floor, ticket, since =
+    string.match(numbers, '^(%S*) ?(%S*) ?(%S*) ?(%S*) ?(%S*) ?(%S*)')
+
+  return {
+    index = index,
+    name = SYNONYMS[name] or name,
+    id = id,
+    ttl = tonumber(ttl),
+    hint = tonumber(hint) or 0,
+    expiry = tonumber(expiry),
+    floor = tonumber(floor) or 0,
+    ticket = tonumber(ticket),
+    since = tonumber(since),
+  }
 end
 
+-- Runs the command with this index, and returns its reply.
+local function run(index)
+  local command = read_command(index)
+  local first_key = keys_per_command * (index - 1) + 1
+
+  local lock = open(first_key, kind_of(command.id), has_own_counters)
+  local reply = HANDLERS[command.name](lock, command)
+  close(lock)
+
+  if is_foreign(lock.owner) then return { 'foreign', reply } end
+  return reply
+end
+
+-- The fast path has left gaps in `replies` for the commands that it did not finish.
 for index = 1, commands do
   if not replies[index + 1] then
     local ok, reply = pcall(run, index)
-    -- Depending on the server, an error is a string or a table.
-    replies[index + 1] = ok and reply or { 'error', type(reply) == 'table' and reply.err or reply }
+    if not ok then
+      -- Depending on the server, an error is a string or a table.
+      reply = { 'error', type(reply) == 'table' and reply.err or reply }
+    end
+    replies[index + 1] = reply
   end
 end
 return replies

@@ -21,7 +21,9 @@
 local MINUTE = 60000
 
 -- A whole number as text. Lua's own conversion keeps only 14 digits.
-local function digits(number) return string.format('%.0f', number) end
+local function digits(number)
+  return string.format('%.0f', number)
+end
 
 -- In `waiters`, this prefix and an id identify a lease that an operator has revoked.
 local REVOKED = 'revoked:'
@@ -29,42 +31,63 @@ local REVOKED = 'revoked:'
 -- Reads the state of the keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages their
 -- votes.
 local function open(first, kind, has_counter)
-  local key, queue, waiters, counter = unpack(KEYS, first, first + (has_counter and 3 or 2))
-  local lock = { key = key, queue = queue, waiters = waiters, counter = counter, kind = kind, pushes = {} }
+  local lock = {
+    key = KEYS[first],
+    queue = KEYS[first + 1],
+    waiters = KEYS[first + 2],
+    counter = has_counter and KEYS[first + 3],
+    kind = kind,
+    pushes = {},
+  }
   kind.load(lock)
   return lock
 end
 
 -- A write that changes nothing and needs no memory; see the end of the header.
-local function skip_memory_check(lock) redis.call('ZREM', lock.waiters, '') end
+local function skip_memory_check(lock)
+  redis.call('ZREM', lock.waiters, '')
+end
 
 -- Makes a sorted set last until `ends` or longer. Giving it twice the time saves the write on most
 -- calls.
 local function keep_until(set, ends)
   local left = math.max(ends - now, 100)
-  if redis.call('PTTL', set) <= left then redis.call('PEXPIRE', set, digits(2 * left)) end
+  if redis.call('PTTL', set) <= left then
+    redis.call('PEXPIRE', set, digits(2 * left))
+  end
 end
 
 ---- The counter (R8)
 
 -- Raises the counter to `least` if it is lower, and returns it.
-local function raise(lock, least) return raise_counter(lock.key, lock.counter, 0, least) end
+local function raise(lock, least)
+  return raise_counter(lock.key, lock.counter, 0, least)
+end
 
 -- Advances the counter for a ticket or a vote. The hint is a little ahead of every node's clock, so
 -- all nodes reach the same value.
-local function count(lock, hint) return raise_counter(lock.key, lock.counter, 1, math.max(micros + 1, hint)) end
+local function count(lock, hint)
+  return raise_counter(lock.key, lock.counter, 1, math.max(micros + 1, hint))
+end
 
 ---- Shared votes, which readers and permits have
 
--- When the shared vote of `id` ends; false if it has none.
-local function shared_end(lock, id)
-  local ends = -tonumber(redis.call('ZSCORE', lock.waiters, id) or 0)
-  return ends > now and ends
+-- The score of `id` in `waiters`, or 0 if it has none. For a place, this is its expiry.
+local function expiry_of(lock, id)
+  return tonumber(redis.call('ZSCORE', lock.waiters, id) or 0)
 end
 
--- When the longest shared vote ends.
+-- When the shared vote of `id` ends; nil if it has none.
+local function shared_end(lock, id)
+  local ends = -expiry_of(lock, id)
+  if ends > now then return ends end
+  return nil
+end
+
+-- When the longest shared vote ends. Without any, the result is in the past.
 local function last_shared_end(lock)
-  return -tonumber(redis.call('ZRANGE', lock.waiters, 0, 0, 'WITHSCORES')[2] or 0)
+  local _, lowest_score = unpack(redis.call('ZRANGE', lock.waiters, 0, 0, 'WITHSCORES'))
+  return -tonumber(lowest_score or 0)
 end
 
 -- The ids that have shared votes, the longest first. A negative `most` lists all of them.
@@ -80,12 +103,16 @@ local budget = 1000
 
 -- The budget for one queue. Each queue gets a minimum, however much the earlier queues of the batch
 -- have used.
-local function queue_budget() return math.max(budget, 64) end
+local function queue_budget()
+  return math.max(budget, 64)
+end
 
-local function head_of(lock) return redis.call('ZRANGE', lock.queue, 0, 0)[1] end
+-- The id of the first waiter; nil if the queue is empty.
+local function head_of(lock)
+  return redis.call('ZRANGE', lock.queue, 0, 0)[1]
+end
 
-local function expiry_of(lock, id) return tonumber(redis.call('ZSCORE', lock.waiters, id) or 0) end
-
+-- Gives `id` a place until `expiry`, or renews its place.
 local function keep_place(lock, id, ticket, expiry)
   redis.call('ZADD', lock.queue, ticket, id)
   redis.call('ZADD', lock.waiters, expiry, id)
@@ -103,6 +130,7 @@ end
 local function drop_ended_places(lock)
   local ended = redis.call('ZRANGEBYSCORE', lock.waiters, 0, now, 'LIMIT', 0, queue_budget())
   if #ended == 0 then return end
+
   budget = budget - #ended
   redis.call('ZREM', lock.waiters, unpack(ended))
   redis.call('ZREM', lock.queue, unpack(ended))
@@ -110,48 +138,88 @@ end
 
 ---- The handoff (R3, R4)
 
-local function channel_of(id) return 'redlock-fifo:' .. (string.match(id, '^[%x-]+:(%x+):') or '') end
+local function channel_of(id)
+  local client = string.match(id, '^[%x-]+:(%x+):')
+  return 'redlock-fifo:' .. (client or '')
+end
 
--- Queues a message to the client of `id`. An expiry of 0 only prompts the request to query the
--- node.
+local function lease_period_of(id)
+  return tonumber(string.match(id, '^[%x-]+:%x+:(%d+):'))
+end
+
+-- Queues a message to the client of `id`: its place with this expiry has got a vote.
 local function push(lock, id, expiry, counter)
-  lock.pushes[#lock.pushes + 1] = { channel_of(id), digits(expiry) .. ' ' .. digits(counter) .. ' ' .. id }
+  local text = digits(expiry) .. ' ' .. digits(counter) .. ' ' .. id
+  lock.pushes[#lock.pushes + 1] = { channel = channel_of(id), text = text }
 end
 
--- Whether a waiter's place has ended, or its client no longer listens. PUBLISH would also count
--- pattern subscribers. If the user may not count subscribers, the waiter stays.
+-- Queues a message that grants nothing, and only makes the request `id` query the node.
+local function prompt(lock, id)
+  push(lock, id, 0, 0)
+end
+
+local function prompt_head(lock)
+  local head = head_of(lock)
+  if head then prompt(lock, head) end
+end
+
+local function is_far(expiry)
+  return expiry % 4 >= 2
+end
+
+-- Whether a waiter's place has ended, or its client no longer listens.
 local function has_gone(id, expiry)
-  return expiry <= now or expiry % 2 == 1 and redis.pcall('PUBSUB', 'NUMSUB', channel_of(id))[2] == 0
-end
+  if expiry <= now then return true end
 
-local function is_far(expiry) return expiry % 4 >= 2 end
+  local has_listened = expiry % 2 == 1
+  if not has_listened then return false end
+
+  -- PUBLISH would also count pattern subscribers. If the user may not count subscribers, the reply
+  -- has no count, and the waiter stays.
+  local subscribers = redis.pcall('PUBSUB', 'NUMSUB', channel_of(id))[2]
+  return subscribers == 0
+end
 
 -- Serves the queue in order while there is room: each waiter gets a vote for its lease period, and
 -- a push. It never skips a waiter that is still present (F1). `caller` gets no push, and counts as
 -- present. Returns whether `caller` was served.
 local function hand_off(lock, hint, caller)
-  local counter, has_served_caller = nil, false
+  local counter
+  local has_served_caller = false
+
   for _ = 1, queue_budget() do
     local head = head_of(lock)
     if not head then return has_served_caller end
     local expiry = expiry_of(lock, head)
+
     if not lock.kind.has_room(lock, head) then
       -- The first waiter must learn that it is first, because it polls in case the holder
       -- dies (L2).
-      if is_far(expiry) and head ~= caller then push(lock, head, 0, 0) end
+      if is_far(expiry) and head ~= caller then prompt(lock, head) end
       return has_served_caller
     end
+
     budget = budget - 1
     remove_place(lock, head)
+
     if head == caller or not has_gone(head, expiry) then
+      -- Waiters that are served together share one step of the counter.
       counter = counter or count(lock, hint)
-      lock.kind.give(lock, head, tonumber(string.match(head, '^[%x-]+:%x+:(%d+):')))
-      if head == caller then has_served_caller = true else push(lock, head, is_far(expiry) and 0 or expiry, counter) end
+      lock.kind.give(lock, head, lease_period_of(head))
+
+      if head == caller then
+        has_served_caller = true
+      elseif is_far(expiry) then
+        -- A far expiry may have been used twice, so it cannot announce a vote (R3).
+        push(lock, head, 0, counter)
+      else
+        push(lock, head, expiry, counter)
+      end
     end
   end
+
   -- The budget is used up. The next waiter's own call continues the handoff.
-  local head = head_of(lock)
-  if head then push(lock, head, 0, 0) end
+  prompt_head(lock)
   return has_served_caller
 end
 
@@ -159,5 +227,7 @@ end
 -- matters.
 local function close(lock)
   lock.kind.save(lock)
-  for _, message in ipairs(lock.pushes) do redis.pcall('PUBLISH', message[1], message[2]) end
+  for _, message in ipairs(lock.pushes) do
+    redis.pcall('PUBLISH', message.channel, message.text)
+  end
 end

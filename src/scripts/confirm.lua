@@ -5,29 +5,48 @@
 --
 -- Upholds S2, S4, L5, L6.
 
+-- The ticket of a holder that waits for its vote. It comes before all others.
+local REPAIR_TICKET = 0
+
 -- Puts the holder first in the queue, and prompts the requests that have votes. They learn that
 -- they are outranked, and give the votes back (R2).
 local function ask_back(lock, command)
   raise(lock, command.floor)
-  keep_place(lock, command.id, 0, command.expiry)
-  local owners = lock.owner == SHARED and shared_votes(lock, queue_budget()) or { lock.owner }
+  keep_place(lock, command.id, REPAIR_TICKET, command.expiry)
+
+  local owners = { lock.owner }
+  if lock.owner == SHARED then
+    owners = shared_votes(lock, queue_budget())
+  end
   budget = budget - #owners
-  for _, owner in ipairs(owners) do push(lock, owner, 0, 0) end
-  return waiting(lock, command, 0)
+  for _, owner in ipairs(owners) do
+    prompt(lock, owner)
+  end
+
+  return waiting(lock, command, REPAIR_TICKET)
+end
+
+-- Gives the holder its vote again, ahead of the queue. A reader joins the other readers even if a
+-- writer is waiting.
+local function repair(lock, command)
+  -- A permit may overfill the node. The requests that have votes there but no permit then give
+  -- their votes back.
+  if lock.kind == locks and not locks.has_room(lock, command.id) then
+    return ask_back(lock, command)
+  end
+
+  remove_place(lock, command.id)
+  count(lock, command.hint)
+  lock.kind.give(lock, command.id, command.ttl)
+  return voted(lock, command)
 end
 
 local function confirm(lock, command)
-  local id, kind = command.id, lock.kind
   skip_memory_check(lock)
-  if kind.prolong(lock, id, command.ttl) then return voted(lock, command) end
-  if expiry_of(lock, REVOKED .. id) > now then return { 'revoked' } end
-  if command.name == 'confirm' then return { 'gone' } end
+  if lock.kind.prolong(lock, command.id, command.ttl) then return voted(lock, command) end
 
-  -- A reader joins the other readers even if a writer is waiting. A permit may overfill the node;
-  -- the requests that have votes there but no permit then give their votes back.
-  if kind == locks and not locks.has_room(lock, id) then return ask_back(lock, command) end
-  remove_place(lock, id)
-  count(lock, command.hint)
-  kind.give(lock, id, command.ttl)
-  return voted(lock, command)
+  -- The vote is gone. If an operator has taken it away, it must not be repaired.
+  if expiry_of(lock, REVOKED .. command.id) > now then return { 'revoked' } end
+  if command.name == 'repair' then return repair(lock, command) end
+  return { 'gone' }
 end

@@ -12,18 +12,27 @@
 -- The maximum number of earlier waiters in the reply to a try for permits.
 local MOST_LISTED = 64
 
--- The name under which a try for a lock sees what blocks it. Another client's value may be of any
--- length.
-local function name_of(owner) return owner and string.sub(owner, 1, 64) or 'a queue' end
+-- Takes the place of a list that a reply does not have.
+local NO_LIST = 0
 
--- Whether the head of the queue comes before the ticket `ticket` of `id`. Ties are broken as in a
--- sorted set, by the bytes of the ids; Lua's `<` would use the server's locale.
+-- The name under which a try for a lock sees what blocks it: the `owner` of the vote, or else the
+-- queue. Another client's value may be of any length.
+local function name_of(owner)
+  if not owner then return 'a queue' end
+  return string.sub(owner, 1, 64)
+end
+
+-- Whether the head of the queue comes before the ticket `ticket` of `id`.
 local function is_behind_head(lock, id, ticket)
   local head, score = unpack(redis.call('ZRANGE', lock.queue, 0, 0, 'WITHSCORES'))
   if not head then return false end
   if tonumber(score) ~= ticket then return tonumber(score) < ticket end
+
+  -- Ties are broken as in a sorted set, by the bytes of the ids. Lua's `<` would use the server's
+  -- locale.
   for i = 1, math.min(#head, #id) do
-    local theirs, ours = string.byte(head, i), string.byte(id, i)
+    local theirs = string.byte(head, i)
+    local ours = string.byte(id, i)
     if theirs ~= ours then return theirs < ours end
   end
   return #head < #id
@@ -36,72 +45,108 @@ local listed_by = {}
 -- the first.
 local function list_votes(lock, command)
   if listed_by[lock.key] then return listed_by[lock.key] end
+
   listed_by[lock.key] = command.index
   return shared_votes(lock, -1)
 end
 
--- The counter is raised to the clock, which after a grace is above every token that the node has
--- forgotten (R8).
+-- The reply to a request that has the vote.
 local function voted(lock, command, is_outranked, owners)
+  -- After a grace, the clock is above every token that the node has forgotten (R8).
   local counter = raise(lock, math.max(command.floor, micros))
-  return (is_outranked or owners) and { 'voted', counter, is_outranked and 1 or 0, owners or 0 } or counter
+
+  if not is_outranked and not owners then return counter end
+  return { 'voted', counter, is_outranked and 1 or 0, owners or NO_LIST }
 end
 
--- The reply to a request that already had the vote.
+-- The reply to a request that already had the vote. It may have been outranked since (R2).
 local function still_voted(lock, command)
   local is_outranked = command.ticket and is_behind_head(lock, command.id, command.ticket)
-  if lock.kind ~= permits then return voted(lock, command, is_outranked) end
+  if lock.kind == locks then return voted(lock, command, is_outranked) end
+
   -- A vote that lapsed during the scan may be a holder's, so the list would prove nothing. The node
   -- forgets a lapse after a minute.
-  local may_list = command.since and math.max(lock.lapsed, now - MINUTE) <= command.since
-  return voted(lock, command, is_outranked or lock.used > lock.limit, may_list and list_votes(lock, command))
+  local owners
+  if command.since and math.max(lock.lapsed, now - MINUTE) <= command.since then
+    owners = list_votes(lock, command)
+  end
+
+  local is_overfull = lock.used > lock.limit
+  return voted(lock, command, is_outranked or is_overfull, owners)
 end
 
--- The reply to a request that has a place. If there is room for it, it is blocked by the head of
--- the queue, which may be dead (F3).
+-- The reply to a request that has a place.
 local function waiting(lock, command, ticket)
-  local ahead, blocked_for = redis.call('ZRANK', lock.queue, command.id), lock.kind.time_left(lock)
+  local ahead = redis.call('ZRANK', lock.queue, command.id)
+
+  -- If there is room for the request, it is blocked by the head of the queue, which may be
+  -- dead (F3).
+  local blocked_for = lock.kind.time_left(lock)
   if lock.kind.has_room(lock, command.id) then
-    blocked_for = math.min(blocked_for, math.max(expiry_of(lock, head_of(lock)) - now, 0))
+    local head_left = math.max(expiry_of(lock, head_of(lock)) - now, 0)
+    blocked_for = math.min(blocked_for, head_left)
   end
-  if command.name ~= 'try' then return { 'waiting', ticket, ahead, blocked_for, 0, {} } end
-  if lock.kind == locks then
-    return { 'waiting', ticket, ahead, blocked_for, { name_of(lock.owner) }, {} }
+
+  -- Only a try needs to know who is in its way (R11).
+  local owners = NO_LIST
+  local earlier = {}
+  if command.name == 'try' and lock.kind == locks then
+    owners = { name_of(lock.owner) }
+  elseif command.name == 'try' then
+    if ahead > 0 then
+      earlier = redis.call('ZRANGE', lock.queue, 0, math.min(ahead, MOST_LISTED) - 1)
+    end
+    owners = list_votes(lock, command)
   end
-  local earlier = ahead > 0 and redis.call('ZRANGE', lock.queue, 0, math.min(ahead, MOST_LISTED) - 1) or {}
-  return { 'waiting', ticket, ahead, blocked_for, list_votes(lock, command), earlier }
+
+  return { 'waiting', ticket, ahead, blocked_for, owners, earlier }
+end
+
+-- Gives a request its place with `ticket`, and serves the queue, which may give it the vote.
+local function take_place(lock, command, ticket)
+  raise(lock, command.floor)
+  keep_place(lock, command.id, ticket, command.expiry)
+
+  local is_served = hand_off(lock, command.hint, command.id)
+  if is_served then return voted(lock, command) end
+  return waiting(lock, command, ticket)
+end
+
+-- Handles a request that has no ticket yet.
+local function first_round(lock, command, has_queue)
+  -- A new request comes after those that are waiting, so serve them first (F4).
+  if has_queue then
+    hand_off(lock, command.hint)
+    has_queue = head_of(lock)
+  end
+
+  local ticket = count(lock, command.hint)
+  if not has_queue and lock.kind.has_room(lock, command.id) then
+    lock.kind.give(lock, command.id, command.ttl)
+    return voted(lock, command)
+  end
+
+  if command.name == 'try' and lock.kind == locks then
+    local in_the_way = name_of(not has_queue and lock.owner)
+    return { 'refused', ticket, locks.time_left(lock), { in_the_way } }
+  end
+  return take_place(lock, command, ticket)
 end
 
 local function enqueue(lock, command)
-  local id, ticket, kind = command.id, command.ticket, lock.kind
+  local ticket = command.ticket
   if ticket then skip_memory_check(lock) end
-  if command.name == 'give back' then kind.remove(lock, id) end
-  if kind.prolong(lock, id, command.ttl) then return still_voted(lock, command) end
+
+  if command.name == 'give back' then lock.kind.remove(lock, command.id) end
+  if lock.kind.prolong(lock, command.id, command.ttl) then return still_voted(lock, command) end
 
   local has_queue = head_of(lock)
   if has_queue then
     drop_ended_places(lock)
     -- A first round that is sent again keeps the ticket that it already has.
-    ticket = ticket or tonumber(redis.call('ZSCORE', lock.queue, id))
-  end
-  if not ticket then
-    -- A new request comes after those that are waiting, so serve them first (F4).
-    if has_queue then
-      hand_off(lock, command.hint)
-      has_queue = head_of(lock)
-    end
-    ticket = count(lock, command.hint)
-    if not has_queue and kind.has_room(lock, id) then
-      kind.give(lock, id, command.ttl)
-      return voted(lock, command)
-    end
-    if command.name == 'try' and kind == locks then
-      return { 'refused', ticket, kind.time_left(lock), { name_of(not has_queue and lock.owner) } }
-    end
+    ticket = ticket or tonumber(redis.call('ZSCORE', lock.queue, command.id))
   end
 
-  raise(lock, command.floor)
-  keep_place(lock, id, ticket, command.expiry)
-  if hand_off(lock, command.hint, id) then return voted(lock, command) end
-  return waiting(lock, command, ticket)
+  if ticket then return take_place(lock, command, ticket) end
+  return first_round(lock, command, has_queue)
 end

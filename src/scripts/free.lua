@@ -9,25 +9,42 @@
 local replies = { now }
 if now > tonumber(ARGV[1]) then return replies end
 
-local commands, stride = (#ARGV - 2) / 3, ARGV[2] == 'shared' and 3 or 4
-shared_key = ARGV[2] ~= 'own' and KEYS[commands * stride + 1]
+local commands = (#ARGV - 2) / 3
+local has_own_counters = ARGV[2] ~= 'shared'
+local keys_per_command = has_own_counters and 4 or 3
+if ARGV[2] ~= 'own' then
+  shared_key = KEYS[commands * keys_per_command + 1]
+end
 
--- The names that are left to the general path. It also reports the errors that are ignored here.
+-- The names that are left to the general path, if there are any.
 local deferred
-local redis_call = redis.pcall
+
+-- A command that fails here is deferred too, so that the general path reports the error.
+local try_call = redis.pcall
+
 for index = 1, commands do
-  local first = stride * (index - 1) + 1
-  local name, id, key, queue = ARGV[3 * index], ARGV[3 * index + 1], KEYS[first], KEYS[first + 1]
+  local first = keys_per_command * (index - 1) + 1
+  local key = KEYS[first]
+  local queue = KEYS[first + 1]
+  local name = ARGV[3 * index]
+  local id = ARGV[3 * index + 1]
+
   local reply
-  if deferred and deferred[key] then -- Keep the order of a name's commands.
+  if deferred and deferred[key] then
+    -- This command must not overtake an earlier one for the same name.
   elseif name == 'unlock' then
-    reply = redis_call('GET', key) == id and redis_call('EXISTS', queue) == 0 and redis_call('DEL', key) == 1 and 1
-  elseif (name == 'lock' or name == 'try lock') and redis_call('EXISTS', key, queue) == 0 then
+    local is_uncontended = try_call('GET', key) == id and try_call('EXISTS', queue) == 0
+    if is_uncontended and try_call('DEL', key) == 1 then reply = 1 end
+  elseif (name == 'lock' or name == 'try lock') and try_call('EXISTS', key, queue) == 0 then
     local ttl, hint = string.match(ARGV[3 * index + 2], '^(%d+) (%d+)')
-    local least = hint == '0' and micros + 1 or math.max(hint, micros + 1)
-    local ok, counter = pcall(raise_counter, key, stride == 4 and KEYS[first + 3], 1, least)
-    reply = ok and redis_call('SET', key, id, 'PX', ttl).ok and counter
+    local least = micros + 1
+    if hint ~= '0' then least = math.max(hint, least) end
+
+    local own_key = has_own_counters and KEYS[first + 3]
+    local ok, counter = pcall(raise_counter, key, own_key, 1, least)
+    if ok and try_call('SET', key, id, 'PX', ttl).ok then reply = counter end
   end
+
   if reply then
     replies[index + 1] = reply
   else

@@ -8,24 +8,57 @@
 --          it; or else 'unheard' if scripts cannot publish to the client, as behind some proxies
 --          (R4); or else ''
 
-local calls = {
-  { 'GET', KEYS[1] }, { 'SET', KEYS[1], '', 'XX', 'PX', 1 }, { 'PTTL', KEYS[1] }, { 'PEXPIRE', KEYS[1], 1 },
-  { 'DEL', KEYS[1] }, { 'EXISTS', KEYS[1] }, { 'ZADD', KEYS[2], 'XX', 0, '' }, { 'ZREM', KEYS[2], '' },
-  { 'ZCARD', KEYS[2] }, { 'ZRANGE', KEYS[2], 0, 0 }, { 'ZRANK', KEYS[2], '' },
-  { 'ZRANGEBYSCORE', KEYS[2], 0, 0, 'LIMIT', 0, 1 }, { 'ZSCORE', KEYS[2], '' },
-  { 'ZREMRANGEBYSCORE', KEYS[2], 0, 0 }, { 'TIME' }, { 'SET', KEYS[1], '', 'XX', 'PXAT', 1, name = 'PXAT' },
+local key, set = KEYS[1], KEYS[2]
+local channel = ARGV[1]
+
+-- `name` says what an old server lacks, if that is not the command itself.
+local CALLS = {
+  { 'GET', key },
+  { 'SET', key, '', 'XX', 'PX', 1 },
+  { 'PTTL', key },
+  { 'PEXPIRE', key, 1 },
+  { 'DEL', key },
+  { 'EXISTS', key },
+  { 'ZADD', set, 'XX', 0, '' },
+  { 'ZREM', set, '' },
+  { 'ZCARD', set },
+  { 'ZRANGE', set, 0, 0 },
+  { 'ZRANK', set, '' },
+  { 'ZRANGEBYSCORE', set, 0, 0, 'LIMIT', 0, 1 },
+  { 'ZSCORE', set, '' },
+  { 'ZREMRANGEBYSCORE', set, 0, 0 },
+  { 'TIME' },
+  { 'SET', key, '', 'XX', 'PXAT', 1, name = 'PXAT' },
 }
+
 -- A denied key proves nothing about the user's own names, and the other states may pass.
 local EXCUSES = { 'key', 'OOM', 'READONLY', 'MISCONF', 'NOREPLICAS' }
-for _, call in ipairs(calls) do
+
+-- How servers of different versions say that the user may not run a command.
+local DENIALS = { "can't run this command", 'no permissions' }
+
+local function contains_any(text, phrases)
+  for _, phrase in ipairs(phrases) do
+    if string.find(text, phrase, 1, true) then return true end
+  end
+  return false
+end
+
+for _, call in ipairs(CALLS) do
   local reply = redis.pcall(unpack(call))
   local refusal = type(reply) == 'table' and reply.err
-  for _, excuse in ipairs(EXCUSES) do refusal = refusal and not string.find(refusal, excuse, 1, true) and refusal end
-  if refusal then
-    local is_denied = string.find(refusal, "can't run this command", 1, true) or string.find(refusal, 'no permissions', 1, true)
-    return is_denied and call[1] or (call.name or call[1]) .. ' unknown'
+
+  if refusal and not contains_any(refusal, EXCUSES) then
+    local command = call[1]
+    if contains_any(refusal, DENIALS) then return command end
+    return (call.name or command) .. ' unknown'
   end
 end
-local receivers = redis.pcall('PUBLISH', ARGV[1], '')
-local is_heard = type(receivers) == 'number' and receivers > 0 and redis.pcall('PUBSUB', 'NUMSUB', ARGV[1])[2] ~= 0
-return is_heard and '' or 'unheard'
+
+local receivers = redis.pcall('PUBLISH', channel, '')
+if type(receivers) ~= 'number' or receivers == 0 then return 'unheard' end
+
+-- A handoff would take the client for dead if the server did not count it as a subscriber.
+local subscribers = redis.pcall('PUBSUB', 'NUMSUB', channel)[2]
+if subscribers == 0 then return 'unheard' end
+return ''

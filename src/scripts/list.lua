@@ -9,7 +9,8 @@
 -- reply   {clock in ms, {'page', the next cursor or '0' at the end, {each lock key}}}
 --         {clock in ms, {'forbidden'}} if the user may not run SCAN
 
-local cursor, prefix = ARGV[1], ARGV[2]
+local cursor = ARGV[1]
+local prefix = ARGV[2]
 
 -- In a cluster, a hash tag precedes the prefix in every key.
 local tag = string.sub(KEYS[1], 1, -#(prefix .. ':redlock-fifo:seq') - 1)
@@ -17,27 +18,49 @@ local tag = string.sub(KEYS[1], 1, -#(prefix .. ':redlock-fifo:seq') - 1)
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
--- A key of another type, or one that the user may not access, is not held.
+local function starts_with(text, start)
+  return string.sub(text, 1, #start) == start
+end
+
+-- Whether the value of `key` is one that this crate writes for a held lock.
 local function is_held(key)
+  -- A key of another type, or one that the user may not access, is not held.
   local value = redis.pcall('GETRANGE', tag .. key, 0, 79)
-  return type(value) == 'string'
-    and (string.find(value, '^[%x-]+:%x+:%d+:') or value == 'redlock-fifo:shared' or value == 'taken away')
+  if type(value) ~= 'string' then return false end
+
+  local is_holder_id = string.find(value, '^[%x-]+:%x+:%d+:')
+  return is_holder_id or value == 'redlock-fifo:shared' or value == 'taken away'
+end
+
+-- The first key of the lock or semaphore that `found` shows to be in use; nil if there is none.
+local function lock_of(found)
+  if not starts_with(found, tag) then return nil end
+  local key = string.sub(found, #tag + 1)
+
+  -- The stem of a queue is `{name}`, or a name that has a {hash tag} of its own.
+  local stem = string.match(key, '^(.*):redlock%-fifo:queue$')
+  if stem then
+    key = string.match(stem, '^{([^{}]+)}$') or stem
+  end
+  if not starts_with(key, prefix) then return nil end
+
+  local is_semaphore = string.find(key, ':redlock%-fifo:permits$')
+  if stem or is_semaphore or is_held(key) then return key end
+  return nil
 end
 
 local locks = {}
 for _ = 1, 32 do
   local page = redis.pcall('SCAN', cursor, 'COUNT', 32)
   if page.err then return { now, { 'forbidden' } } end
-  cursor = page[1]
-  for _, found in ipairs(page[2]) do
-    local key = string.sub(found, 1, #tag) == tag and string.sub(found, #tag + 1)
-    -- The stem of a queue is `{name}`, or a name that has a {hash tag} of its own.
-    local stem = key and string.match(key, '^(.*):redlock%-fifo:queue$')
-    key = stem and (string.match(stem, '^{([^{}]+)}$') or stem) or key
-    if key and string.sub(key, 1, #prefix) == prefix and (stem or string.find(key, ':redlock%-fifo:permits$') or is_held(key)) then
-      locks[#locks + 1] = key
-    end
+
+  local next_cursor, keys = unpack(page)
+  for _, found in ipairs(keys) do
+    local lock = lock_of(found)
+    if lock then locks[#locks + 1] = lock end
   end
+
+  cursor = next_cursor
   if cursor == '0' then break end
 end
 return { now, { 'page', cursor, locks } }

@@ -5,63 +5,101 @@
 -- In that case the key expires with the longest of their votes, so that a writer or a plain
 -- `SET NX` finds it taken.
 
-local SHARED, UNKNOWN_READERS = 'redlock-fifo:shared', 'unknown readers'
+local SHARED = 'redlock-fifo:shared'
+
+-- The owner of a key whose value is SHARED, although no reader is listed.
+local UNKNOWN_READERS = 'unknown readers'
 
 -- Stands in for the rest of a vote that was revoked.
 local PLACEHOLDER = 'taken away'
 
 local locks = {}
 
-local function is_reader(id) return string.sub(id, -7) == ':shared' end
+local function is_reader(id)
+  return string.sub(id, -7) == ':shared'
+end
+
+-- Whether `value` has the form of this crate's ids.
+local function is_holder_id(value)
+  return string.find(value, '^[%x-]+:%x+:%d+:')
+end
 
 -- Whether another program has written this value of a lock's key.
 local function is_foreign(owner)
-  local is_ours = not owner or string.find(owner, '^[%x-]+:%x+:%d+:')
-  return not (is_ours or owner == SHARED or owner == UNKNOWN_READERS or owner == PLACEHOLDER)
+  if not owner or is_holder_id(owner) then return false end
+  return owner ~= SHARED and owner ~= UNKNOWN_READERS and owner ~= PLACEHOLDER
 end
 
+-- Reads the lock's `owner`, which is false if the key is free.
 function locks.load(lock)
   lock.owner = redis.call('GET', lock.key)
+
   -- Readers whose list was deleted may still be working, so nothing may remove the key early.
-  if lock.owner == SHARED and last_shared_end(lock) <= now then lock.owner = UNKNOWN_READERS end
+  if lock.owner == SHARED and last_shared_end(lock) <= now then
+    lock.owner = UNKNOWN_READERS
+  end
 end
 
-function locks.has_room(lock, id) return not lock.owner or lock.owner == SHARED and is_reader(id) end
+-- Whether `id` could have a vote beside the present ones.
+function locks.has_room(lock, id)
+  return not lock.owner or (lock.owner == SHARED and is_reader(id))
+end
 
 -- Gives `id` a vote for `ttl` ms. There must be room for it.
 function locks.give(lock, id, ttl)
   if not is_reader(id) then
     lock.owner = id
-    return redis.call('SET', lock.key, id, 'PX', digits(ttl))
+    redis.call('SET', lock.key, id, 'PX', digits(ttl))
+    return
   end
-  -- If the key was free, all earlier votes are void: those from before a `DEL` must not come back.
-  redis.call('ZREMRANGEBYSCORE', lock.waiters, lock.owner and -now or '-inf', -1)
+
+  -- Drop the readers' votes that have ended. If the key was free, all earlier votes are void: those
+  -- from before a `DEL` must not come back.
+  local void_from = lock.owner and -now or '-inf'
+  redis.call('ZREMRANGEBYSCORE', lock.waiters, void_from, -1)
+
   redis.call('ZADD', lock.waiters, -(now + ttl), id)
-  lock.owner, lock.has_changed = SHARED, true
+  lock.owner = SHARED
+  lock.has_changed = true
 end
 
 -- Makes the vote of `id` last for at least `ttl` ms. Returns whether it has a vote.
 function locks.prolong(lock, id, ttl)
   if lock.owner == id then
-    if redis.call('PTTL', lock.key) < ttl then redis.call('PEXPIRE', lock.key, digits(ttl)) end
+    if redis.call('PTTL', lock.key) < ttl then
+      redis.call('PEXPIRE', lock.key, digits(ttl))
+    end
     return true
   end
+
   local ends = lock.owner == SHARED and shared_end(lock, id)
-  if ends and ends < now + ttl then locks.give(lock, id, ttl) end
-  return ends
+  if not ends then return false end
+
+  if ends < now + ttl then locks.give(lock, id, ttl) end
+  return true
+end
+
+local function free_key(lock)
+  redis.call('DEL', lock.key)
+  lock.owner = false
 end
 
 -- Removes the vote of `id`, and no other (S4). Returns whether it had one.
 function locks.remove(lock, id)
-  if lock.owner ~= id then
-    if lock.owner ~= SHARED or not shared_end(lock, id) then return false end
-    redis.call('ZREM', lock.waiters, id)
-    lock.has_changed = true
-    if last_shared_end(lock) > now then return true end
-    redis.call('ZREMRANGEBYSCORE', lock.waiters, '-inf', -1)
+  if lock.owner == id then
+    free_key(lock)
+    return true
   end
-  redis.call('DEL', lock.key)
-  lock.owner = false
+  if lock.owner ~= SHARED or not shared_end(lock, id) then return false end
+
+  redis.call('ZREM', lock.waiters, id)
+  lock.has_changed = true
+
+  -- The last reader frees the key, and drops the votes that have ended.
+  if last_shared_end(lock) <= now then
+    redis.call('ZREMRANGEBYSCORE', lock.waiters, '-inf', -1)
+    free_key(lock)
+  end
   return true
 end
 
@@ -72,8 +110,10 @@ function locks.time_left(lock)
   return math.max(left, 0)
 end
 
+-- Stores what the other functions have left unwritten: the key's expiry, if readers have changed it.
 function locks.save(lock)
   if lock.owner ~= SHARED or not lock.has_changed then return end
+
   local ends = last_shared_end(lock)
   redis.call('SET', lock.key, SHARED, 'PXAT', digits(ends))
   keep_until(lock.waiters, ends)

@@ -8,11 +8,15 @@ local function release(lock, command)
   if had_vote and command.ttl then
     lock.kind.give(lock, command.id, command.ttl)
     -- No script runs when the vote expires, so the first waiter must learn when to poll.
-    local head = head_of(lock)
-    if head then push(lock, head, 0, 0) end
+    prompt_head(lock)
   end
-  local had_place = not had_vote and remove_place(lock, command.id)
-  if not had_vote and not had_place then redis.call('ZREM', lock.waiters, REVOKED .. command.id) end
+
+  -- A request that has neither may have been revoked, and needs that note no longer.
+  local was_found = had_vote or remove_place(lock, command.id)
+  if not was_found then
+    redis.call('ZREM', lock.waiters, REVOKED .. command.id)
+  end
+
   hand_off(lock, command.hint)
-  return (had_vote or had_place) and 1 or 0
+  return was_found and 1 or 0
 end

@@ -10,28 +10,56 @@
 --         is_semaphore  1 or 0
 -- reply   {clock, 1 if the holder had this node's vote or else 0}
 
-local id, at_once, is_semaphore = ARGV[1], ARGV[2] == '1', ARGV[3] == '1'
-local lock = open(1, is_semaphore and permits or locks)
-local is_shared = is_semaphore or lock.owner == SHARED and id ~= SHARED
+local id = ARGV[1]
+local at_once = ARGV[2] == '1'
+local is_semaphore = ARGV[3] == '1'
 
--- A key without an expiry is not a lock, and belongs to another program.
-local left = is_shared and (shared_end(lock, id) or 0) - now or lock.owner == id and redis.call('PTTL', lock.key) or 0
-if left > 0 then
+local lock = open(1, is_semaphore and permits or locks)
+local is_shared_vote = is_semaphore or (lock.owner == SHARED and id ~= SHARED)
+
+-- The ms left of the holder's vote; zero or less if it has none.
+local function vote_left()
+  if is_shared_vote then return (shared_end(lock, id) or now) - now end
+  if lock.owner ~= id then return 0 end
+
+  -- This is negative for a key without an expiry, which belongs to another program.
+  return redis.call('PTTL', lock.key)
+end
+
+-- Gives the vote to a placeholder until `ends`.
+local function leave_placeholder(ends)
+  if not is_shared_vote then
+    redis.call('SET', lock.key, PLACEHOLDER, 'XX', 'KEEPTTL')
+    return
+  end
+
+  -- The placeholder of a shared vote keeps the id, which has the weight. It may be revoked again.
+  local original_id = string.gsub(id, '^' .. PLACEHOLDER .. ':', '')
+  local placeholder = PLACEHOLDER .. ':' .. original_id
+  redis.call('ZADD', lock.waiters, -ends, placeholder)
+  if placeholder ~= id then
+    redis.call('ZREM', lock.waiters, id)
+  end
+end
+
+-- Leaves a note for the holder that outlasts its vote, and prompts it to look.
+local function tell_holder(ends)
+  redis.call('ZADD', lock.waiters, ends + MINUTE, REVOKED .. id)
+  keep_until(lock.waiters, ends + MINUTE)
+  prompt(lock, id)
+end
+
+local left = vote_left()
+local has_vote = left > 0
+if has_vote then
   skip_memory_check(lock)
   if at_once then
     lock.kind.remove(lock, id)
-  elseif is_shared then
-    local placeholder = PLACEHOLDER .. ':' .. string.gsub(id, '^' .. PLACEHOLDER .. ':', '')
-    redis.call('ZADD', lock.waiters, -(now + left), placeholder)
-    if placeholder ~= id then redis.call('ZREM', lock.waiters, id) end
   else
-    redis.call('SET', lock.key, PLACEHOLDER, 'XX', 'KEEPTTL')
+    leave_placeholder(now + left)
   end
-  if string.find(id, '^[%x-]+:%x+:%d+:') then
-    redis.call('ZADD', lock.waiters, now + left + MINUTE, REVOKED .. id)
-    keep_until(lock.waiters, now + left + MINUTE)
-    push(lock, id, 0, 0)
-  end
+  if is_holder_id(id) then tell_holder(now + left) end
 end
+
 close(lock)
-return { now, left > 0 and 1 or 0 }
+return { now, has_vote and 1 or 0 }
