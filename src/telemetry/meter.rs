@@ -4,7 +4,9 @@
 //! Every label has a bounded set of values, so names and holder ids are never labels.
 #![cfg_attr(not(feature = "metrics"), allow(dead_code, unused_variables))]
 
-// See `describe` for what each metric measures.
+use crate::proto::id::Kind;
+
+// See `describe_all` for what each metric measures.
 pub(super) const WAIT: &str = "redlock_fifo_wait_seconds";
 pub(super) const HOLD: &str = "redlock_fifo_hold_seconds";
 pub(super) const AHEAD: &str = "redlock_fifo_waiters_ahead";
@@ -26,6 +28,20 @@ pub(super) const NODE_ERRORS: &str = "redlock_fifo_node_errors_total";
 /// The values of the label `mode`.
 pub(super) const MODES: [&str; 3] = ["exclusive", "shared", "permits"];
 
+/// The index of a kind of request in [`MODES`].
+pub(super) fn mode_index(kind: Kind) -> usize {
+    match kind {
+        Kind::Exclusive => 0,
+        Kind::Shared => 1,
+        Kind::Permit { .. } => 2,
+    }
+}
+
+/// The label `mode` for a kind of request.
+pub(super) fn mode_of(kind: Kind) -> &'static str {
+    MODES[mode_index(kind)]
+}
+
 /// The name and value of a series' second label.
 type Label = Option<(&'static str, &'static str)>;
 
@@ -39,6 +55,11 @@ pub(super) enum Meter<'a> {
 }
 
 impl Meter<'_> {
+    /// The series of one kind of request.
+    pub(super) fn of(kind: Kind) -> Self {
+        Self::Mode(mode_of(kind))
+    }
+
     pub(super) fn count(self, name: &'static str, by: u64, label: Label) {
         #[cfg(feature = "metrics")]
         metrics::counter!(name, self.labels(label)).increment(by);
@@ -60,86 +81,68 @@ impl Meter<'_> {
             Self::Mode(mode) => metrics::Label::new("mode", mode),
             Self::Node(node) => metrics::Label::new("node", node.to_owned()),
         };
-        std::iter::once(first)
-            .chain(second.as_ref().map(Into::into))
-            .collect()
+
+        match second {
+            Some((name, value)) => vec![first, metrics::Label::new(name, value)],
+            None => vec![first],
+        }
     }
 }
 
 /// Describes the metrics to the recorder, which must already be installed. Counters and gauges
 /// start at zero, because an alert on an increase would otherwise miss their first event.
 pub(crate) fn describe() {
+    const LOSSES: [&str; 5] = ["expired", "quorum_lost", "revoked", "max_hold", "shut_down"];
+    const REASONS: [&str; 5] = [
+        "timed_out",
+        "queue_full",
+        "no_quorum",
+        "shut_down",
+        "stopped",
+    ];
+
     #[cfg(feature = "metrics")]
-    {
-        use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
-        describe_histogram!(WAIT, Unit::Seconds, "How long requests waited.");
-        describe_histogram!(HOLD, Unit::Seconds, "How long leases were held.");
-        describe_histogram!(
-            AHEAD,
-            Unit::Count,
-            "Waiters ahead when a request joined the queue."
-        );
-        describe_histogram!(
-            MARGIN,
-            Unit::Count,
-            "Fraction of a lease remaining at renewal."
-        );
-        describe_gauge!(WAITERS, Unit::Count, "Requests waiting in the queue.");
-        describe_gauge!(HOLDERS, Unit::Count, "Leases currently held.");
-        describe_gauge!(
-            BARE,
-            Unit::Count,
-            "Leases held on only a bare quorum of the nodes."
-        );
-        describe_gauge!(NODES_UP, Unit::Count, "Open connections to the node.");
-        describe_counter!(
-            HANDOFFS,
-            Unit::Count,
-            "Leases acquired after waiting in the queue."
-        );
-        describe_counter!(RENEWALS, Unit::Count, "Successful renewals.");
-        describe_counter!(LOST, Unit::Count, "Leases lost.");
-        describe_counter!(
-            SPLIT_VOTES,
-            Unit::Count,
-            "Times a waiter gave its votes back."
-        );
-        describe_counter!(
-            UNPOLLED,
-            Unit::Count,
-            "Turns missed because a future was not polled."
-        );
-        describe_counter!(
-            FAILOVERS,
-            Unit::Count,
-            "Failovers of the node, counted by each client."
-        );
-        describe_counter!(
-            RECOVERIES,
-            Unit::Count,
-            "Pauses after a failover that have ended."
-        );
-        describe_counter!(REFUSALS, Unit::Count, "Requests that failed.");
-        describe_counter!(NODE_ERRORS, Unit::Count, "Failed calls to the node.");
-    }
-    for mode in MODES.map(Meter::Mode) {
+    describe_all();
+
+    for series in MODES.map(Meter::Mode) {
         for name in [HANDOFFS, RENEWALS, SPLIT_VOTES, UNPOLLED] {
-            mode.count(name, 0, None);
+            series.count(name, 0, None);
         }
-        for cause in ["expired", "quorum_lost", "revoked", "max_hold", "shut_down"] {
-            mode.count(LOST, 0, Some(("cause", cause)));
+        for cause in LOSSES {
+            series.count(LOST, 0, Some(("cause", cause)));
         }
-        for reason in [
-            "timed_out",
-            "queue_full",
-            "no_quorum",
-            "shut_down",
-            "stopped",
-        ] {
-            mode.count(REFUSALS, 0, Some(("reason", reason)));
+        for reason in REASONS {
+            series.count(REFUSALS, 0, Some(("reason", reason)));
         }
         for name in [WAITERS, HOLDERS, BARE] {
-            mode.change(name, 0);
+            series.change(name, 0);
         }
     }
+}
+
+/// Gives the recorder the unit and the meaning of each metric.
+#[cfg(feature = "metrics")]
+#[rustfmt::skip]
+fn describe_all() {
+    use metrics::{Unit::{Count, Seconds}, describe_counter, describe_gauge, describe_histogram};
+
+    describe_histogram!(WAIT, Seconds, "How long requests waited.");
+    describe_histogram!(HOLD, Seconds, "How long leases were held.");
+    describe_histogram!(AHEAD, Count, "Waiters ahead when a request joined the queue.");
+    describe_histogram!(MARGIN, Count, "Fraction of a lease remaining at renewal.");
+
+    describe_gauge!(WAITERS, Count, "Requests waiting in the queue.");
+    describe_gauge!(HOLDERS, Count, "Leases currently held.");
+    describe_gauge!(BARE, Count, "Leases held on only a bare quorum of the nodes.");
+    describe_gauge!(NODES_UP, Count, "Open connections to the node.");
+
+    describe_counter!(HANDOFFS, Count, "Leases acquired after waiting in the queue.");
+    describe_counter!(RENEWALS, Count, "Successful renewals.");
+    describe_counter!(LOST, Count, "Leases lost.");
+    describe_counter!(SPLIT_VOTES, Count, "Times a waiter gave its votes back.");
+    describe_counter!(UNPOLLED, Count, "Turns missed because a future was not polled.");
+    describe_counter!(FAILOVERS, Count, "Failovers of the node, counted by each client.");
+    describe_counter!(RECOVERIES, Count, "Pauses after a failover that have ended.");
+    describe_counter!(REFUSALS, Count, "Requests that failed.");
+    describe_counter!(NODE_ERRORS, Count, "Failed calls to the node.");
 }

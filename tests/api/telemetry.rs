@@ -13,8 +13,11 @@ const TTL: Duration = Duration::from_secs(9);
 
 #[test]
 fn the_page_lists_every_event_above_debug_and_no_other() {
-    let source = include_str!("../../src/telemetry/mod.rs");
-    let source = source.split("#[cfg(test)]").next().unwrap();
+    let source = concat!(
+        include_str!("../../src/telemetry/calls.rs"),
+        include_str!("../../src/telemetry/nodes.rs"),
+        include_str!("../../src/telemetry/requests.rs"),
+    );
     let mut told = BTreeSet::new();
     for call in ["log!(", "info!(", "warn!(", "error!("] {
         for (at, _) in source.match_indices(call) {
