@@ -29,11 +29,8 @@ impl Health {
     /// This does not check that the user may access the locks' keys; `redlock-fifo doctor` does.
     pub fn is_ready(&self) -> bool {
         let has_quorum = |partition: &[NodeHealth]| {
-            partition
-                .iter()
-                .filter(|node| node.problem.is_none())
-                .count()
-                >= Quorum::of(partition.len()).size()
+            let voters = partition.iter().filter(|node| node.problem.is_none());
+            voters.count() >= Quorum::of(partition.len()).size()
         };
         self.closed.is_none() && self.nodes.chunks(self.nodes_per_partition).all(has_quorum)
     }
@@ -53,7 +50,11 @@ impl fmt::Display for Health {
             None if self.nodes_per_partition == 1 => f.write_str("not ready")?,
             None => f.write_str("not ready: too few nodes can vote")?,
         }
-        self.nodes.iter().try_for_each(|node| write!(f, "; {node}"))
+
+        for node in &self.nodes {
+            write!(f, "; {node}")?;
+        }
+        Ok(())
     }
 }
 
@@ -98,9 +99,11 @@ impl fmt::Display for NodeHealth {
             None if self.is_polled => write!(f, "{}: connected, polled", self.name)?,
             None => write!(f, "{}: connected", self.name)?,
         }
-        self.recovery
-            .iter()
-            .try_for_each(|recovery| write!(f, " (last failover: {recovery})"))
+
+        if let Some(recovery) = &self.recovery {
+            write!(f, " (last failover: {recovery})")?;
+        }
+        Ok(())
     }
 }
 

@@ -92,7 +92,12 @@ impl Default for Settings {
 impl Settings {
     /// Refuses settings that are out of range or contradict each other.
     pub(crate) fn validate(&self) -> Result<(), BuildError> {
-        let refuse = |setting, reason: &str| Err(BuildError::invalid(setting, reason));
+        self.validate_counts()?;
+        self.validate_durations()?;
+        self.validate_names()
+    }
+
+    fn validate_counts(&self) -> Result<(), BuildError> {
         if !(0.0..=0.5).contains(&self.timing.clock_drift_factor) {
             return refuse("clock_drift_factor", "must be between 0 and 0.5");
         }
@@ -105,13 +110,21 @@ impl Settings {
         if self.fifo_queue_length == Some(0) {
             return refuse("fifo_queue_length", "must be at least 1, or unlimited");
         }
-        if self.timing.node_timeout < MIN_NODE_TIMEOUT {
+        if !(1..=MOST_PARTITIONS).contains(&self.partitions) {
+            return refuse("partitions", "must be between 1 and 256");
+        }
+        Ok(())
+    }
+
+    fn validate_durations(&self) -> Result<(), BuildError> {
+        let timing = &self.timing;
+        if timing.node_timeout < MIN_NODE_TIMEOUT {
             return refuse("node_timeout", "must be at least 10 ms");
         }
-        if !(MIN_TTL..=MAX_WAITER_TTL).contains(&self.timing.fifo_ephemeral_ttl) {
+        if !(MIN_TTL..=MAX_WAITER_TTL).contains(&timing.fifo_ephemeral_ttl) {
             return refuse("fifo_ephemeral_ttl", "must be between 100 ms and an hour");
         }
-        if !self.timing.restart_grace.is_zero() && self.timing.restart_grace <= MIN_GRACE {
+        if !timing.restart_grace.is_zero() && timing.restart_grace <= MIN_GRACE {
             return refuse("restart_grace", "must be zero or above one second");
         }
         if self.max_hold == Some(Duration::ZERO) {
@@ -120,46 +133,47 @@ impl Settings {
         if self.connect_timeout.is_zero() {
             return refuse("connect_timeout", "must not be zero; see connect_lazy");
         }
-        let durations = [
-            ("retry_delay", self.timing.retry_delay),
-            ("fifo_retry_delay", self.timing.fifo_retry_delay),
-            ("node_timeout", self.timing.node_timeout),
-            ("restart_grace", self.timing.restart_grace),
+
+        // These are added to each other, or sent to a server, and must not overflow.
+        for (setting, duration) in [
+            ("retry_delay", timing.retry_delay),
+            ("fifo_retry_delay", timing.fifo_retry_delay),
+            ("node_timeout", timing.node_timeout),
+            ("restart_grace", timing.restart_grace),
             ("address_lag", self.address_lag),
-        ];
-        if let Some((setting, _)) = durations.iter().find(|(_, duration)| *duration > MAX_TTL) {
-            return refuse(setting, "is longer than 69 years");
+        ] {
+            if duration > MAX_TTL {
+                return refuse(setting, "is longer than 69 years");
+            }
         }
-        if self.fifo_retry_count.is_some() && self.python_poll().is_zero() {
-            return refuse(
-                "fifo_retry_count",
-                "requires a nonzero retry_delay or fifo_retry_delay",
-            );
+
+        if self.stall_timeout() == Some(Duration::ZERO) {
+            let reason = "requires a nonzero retry_delay or fifo_retry_delay";
+            return refuse("fifo_retry_count", reason);
         }
+        Ok(())
+    }
+
+    fn validate_names(&self) -> Result<(), BuildError> {
         if self.key_prefix.len() >= resource::MAX_NAME {
             return refuse("key_prefix", "leaves no room for a name");
         }
-        if self.key_prefix.contains(['{', '}']) && !resource::has_tag(&self.key_prefix) {
+
+        let has_tag = resource::has_tag(&self.key_prefix);
+        if !has_tag && self.key_prefix.contains(['{', '}']) {
             return refuse("key_prefix", "has a brace but no hash tag");
         }
-        if !(1..=MOST_PARTITIONS).contains(&self.partitions) {
-            return refuse("partitions", "must be between 1 and 256");
+        if has_tag && self.partitions > 1 {
+            let reason =
+                "must be 1, because the hash tag in key_prefix puts all keys in one hash slot";
+            return refuse("partitions", reason);
         }
-        if self.partitions > 1 && resource::has_tag(&self.key_prefix) {
-            return refuse(
-                "partitions",
-                "must be 1, because the hash tag in key_prefix puts all keys in one hash slot",
-            );
-        }
-        if self
-            .client_name
-            .as_ref()
-            .is_some_and(|name| !is_printable(name, MAX_CLIENT_NAME))
+
+        if let Some(name) = &self.client_name
+            && !is_printable(name, MAX_CLIENT_NAME)
         {
-            return refuse(
-                "client_name",
-                "must have 1 to 128 bytes, and no control characters",
-            );
+            let reason = "must have 1 to 128 bytes, and no control characters";
+            return refuse("client_name", reason);
         }
         Ok(())
     }
@@ -167,15 +181,14 @@ impl Settings {
     /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll
     /// takes `retry_delay` plus `fifo_retry_delay`.
     pub(crate) fn stall_timeout(&self) -> Option<Duration> {
-        self.fifo_retry_count
-            .map(|polls| self.python_poll().saturating_mul(polls))
+        let timing = &self.timing;
+        let poll = timing.retry_delay.saturating_add(timing.fifo_retry_delay);
+        Some(poll.saturating_mul(self.fifo_retry_count?))
     }
+}
 
-    fn python_poll(&self) -> Duration {
-        self.timing
-            .retry_delay
-            .saturating_add(self.timing.fifo_retry_delay)
-    }
+fn refuse(setting: &'static str, reason: &str) -> Result<(), BuildError> {
+    Err(BuildError::invalid(setting, reason))
 }
 
 /// A login for a node; see [`Builder::credentials`](crate::Builder::credentials).

@@ -2,25 +2,18 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use tokio::sync::mpsc;
-
 #[cfg(feature = "tls")]
 use crate::node::tls;
 #[cfg(feature = "test-util")]
 use crate::testing::MemoryDeployment;
 use crate::{
-    client::FifoRedlock,
+    client::{FifoRedlock, opening::Opening},
     driver::{Driver, partitions::Client},
-    error::{BuildError, Cause},
+    error::BuildError,
     node::{
-        Context, Inbox, KnownServers, Node, Pushed, label,
+        KnownServers, label,
         url::{self, Target},
     },
-    proto::{
-        id::ClientId,
-        nodes::{Nodes, Status},
-    },
-    runtime::{Clock, Rng},
     settings::{Credentials, Secret, Settings},
 };
 
@@ -48,7 +41,7 @@ use crate::{
 #[derive(Clone, Default)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct Builder {
-    sources: Vec<Target>,
+    targets: Vec<Target>,
     /// The first setting that was refused, which `connect` reports.
     refused: Option<BuildError>,
     #[cfg(feature = "test-util")]
@@ -82,17 +75,15 @@ impl Builder {
     ///
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
     pub fn nodes<Shape>(mut self, urls: impl IntoUrls<Shape>) -> Self {
-        for urls in urls.into_urls() {
-            for url in url::split(&urls) {
-                match url::parse(url) {
-                    Ok(source) => self.sources.push(source),
-                    Err(reason) => {
-                        let reason = format!(
-                            "has an invalid URL for node {}: {reason}",
-                            self.sources.len()
-                        );
-                        self = self.refuse("nodes", &reason);
-                    }
+        let texts = urls.into_urls();
+        for url in texts.iter().flat_map(|text| url::split(text)) {
+            match url::parse(url) {
+                Ok(target) => self.targets.push(target),
+                Err(reason) => {
+                    // The URL may hold a password, so the error gives only its number.
+                    let index = self.targets.len();
+                    let reason = format!("has an invalid URL for node {index}: {reason}");
+                    self = self.refuse("nodes", &reason);
                 }
             }
         }
@@ -110,7 +101,7 @@ impl Builder {
     ///
     /// A server is refused if it has replicas, is in a cluster, or reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
-        self.sources.push(Target::Supplied(manager));
+        self.targets.push(Target::Supplied(manager));
         self
     }
 
@@ -390,7 +381,7 @@ impl Builder {
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
         self.validate()?;
         let known_servers = Arc::default();
-        let first = self.open(0, &known_servers).greet().await?;
+        let first = self.open(0, &known_servers).start_when_connected().await?;
         Ok(self.client(first, &known_servers))
     }
 
@@ -433,13 +424,14 @@ impl Builder {
 
     /// Each node of each partition, for a probe that connects to it by itself.
     #[cfg(feature = "cli")]
-    pub(crate) fn targets(&self) -> Result<Vec<(Target, Context)>, BuildError> {
+    pub(crate) fn targets(&self) -> Result<Vec<(Target, crate::node::Context)>, BuildError> {
         self.validate()?;
+
         let mut targets = Vec::new();
         for partition in 0..self.settings.partitions {
-            let opened = Opened::new(&self.settings(), partition, "doctor");
-            for (index, source) in self.sources.iter().enumerate() {
-                targets.push((source.clone(), opened.context_of(index, source)));
+            let opening = Opening::new(self.settings(), partition, "doctor");
+            for (index, target) in self.targets.iter().enumerate() {
+                targets.push((target.clone(), opening.context_of(index, target)));
             }
         }
         Ok(targets)
@@ -447,61 +439,63 @@ impl Builder {
 
     /// The name of the client's connections.
     pub(crate) fn label(&self) -> String {
-        let names = self
-            .sources
-            .iter()
-            .enumerate()
-            .map(|(index, source)| source.name(index));
-        label(&self.settings(), names.collect())
+        let targets = self.targets.iter().enumerate();
+        let names = targets.map(|(index, target)| target.name(index)).collect();
+        label(&self.settings(), names)
     }
 
     /// The settings, with the defaults that depend on the nodes.
     fn settings(&self) -> Settings {
-        let (mut settings, is_local) = (
-            self.settings.clone(),
-            self.sources.iter().all(Target::is_local),
-        );
+        let is_local = self.targets.iter().all(Target::is_local);
         #[cfg(feature = "test-util")]
         let is_local = is_local || self.memory.is_some();
+
+        // A developer's server grants locks as soon as it has started.
+        let mut settings = self.settings.clone();
         if is_local {
             settings.timing.wait_after_cold_start.get_or_insert(false);
         }
         settings
     }
 
-    /// Makes `connect` fail.
+    /// Makes `connect` fail, unless an earlier setting already does.
     pub(crate) fn refuse(mut self, setting: &'static str, reason: &str) -> Self {
-        self.refused
-            .get_or_insert(BuildError::invalid(setting, reason));
+        if self.refused.is_none() {
+            self.refused = Some(BuildError::invalid(setting, reason));
+        }
         self
     }
 
+    /// Checks everything that can be checked without I/O.
     fn validate(&self) -> Result<(), BuildError> {
-        self.refused.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.refused {
+            return Err(error.clone());
+        }
         self.settings.validate()?;
-        refuse_twins(&self.sources)?;
-        if self.settings.credentials.is_none() && self.sources.iter().any(Target::lacks_password) {
-            let reason = "has a URL with a user but no password; write user:password@ or :password@ \
-                          (for a nopass user, any password will do)";
+        refuse_twins(&self.targets)?;
+
+        // Without a password, the connection would silently log in as the default user.
+        if self.settings.credentials.is_none() && self.targets.iter().any(Target::lacks_password) {
+            let reason = "has a URL with a user but no password; write user:password@ or \
+                          :password@ (for a nopass user, any password will do)";
             return Err(BuildError::invalid("nodes", reason));
         }
+
         #[cfg(feature = "tls")]
-        tls::validate(
-            &self.settings.tls,
-            self.sources.iter().any(Target::is_encrypted),
-        )?;
-        #[cfg(feature = "test-util")]
-        if self
-            .memory
-            .as_ref()
-            .is_some_and(|it| it.urls().len() != self.sources.len())
         {
-            return Err(BuildError::invalid(
-                "memory",
-                "cannot be mixed with other nodes",
-            ));
+            let uses_tls = self.targets.iter().any(Target::is_encrypted);
+            tls::validate(&self.settings.tls, uses_tls)?;
         }
-        if self.sources.is_empty() {
+
+        #[cfg(feature = "test-util")]
+        if let Some(memory) = &self.memory
+            && memory.urls().len() != self.targets.len()
+        {
+            let reason = "cannot be mixed with other nodes";
+            return Err(BuildError::invalid("memory", reason));
+        }
+
+        if self.targets.is_empty() {
             return Err(BuildError::invalid("nodes", "is empty"));
         }
         Ok(())
@@ -510,48 +504,36 @@ impl Builder {
     /// Creates the client, whatever the state of the nodes.
     pub(crate) fn start(self) -> FifoRedlock {
         let known_servers = Arc::default();
-        let first = self.open(0, &known_servers).start_lazily();
+        let first = self.open(0, &known_servers).start_now();
         self.client(first, &known_servers)
     }
 
     /// Creates the client from its first partition, and opens the others.
     fn client(self, first: Driver, known_servers: &KnownServers) -> FifoRedlock {
-        // A partition inherits what the first one knows. Otherwise it could mistake a server that
-        // this client has seen restart for a new deployment (S5).
-        let open = |partition| {
-            let mut known = first.table.known();
-            let opened = self.open(partition, &Arc::new(known_servers.for_another_partition()));
-            known.update(
-                opened.status(),
-                first.table.clock.now(),
-                &first.table.settings.timing,
-            );
-            opened.start(known)
-        };
-        let others = (1..self.settings.partitions).map(open).collect();
+        let mut others = Vec::new();
+        for partition in 1..self.settings.partitions {
+            let known_servers = Arc::new(known_servers.for_another_partition());
+            others.push(self.open(partition, &known_servers).start_after(&first));
+        }
+
         FifoRedlock {
             client: Arc::new(Client::new(first, others)),
         }
     }
 
     /// Begins to connect to the nodes of a partition.
-    fn open(&self, partition: usize, known_servers: &Arc<KnownServers>) -> Opened {
-        let mut opened = Opened::new(&self.settings(), partition, &self.label());
+    fn open(&self, partition: usize, known_servers: &Arc<KnownServers>) -> Opening {
+        let mut opening = Opening::new(self.settings(), partition, &self.label());
         #[cfg(feature = "test-util")]
         if let Some(transport) = self.transport() {
-            opened.context.clock = transport.clock();
-            opened.context.transport = Some(transport);
+            opening.set_transport(transport);
         }
-        let now = opened.context.clock.now();
-        for (index, source) in self.sources.iter().cloned().enumerate() {
-            let context = opened.context_of(index, &source);
-            opened
-                .nodes
-                .push(Node::open(source, context, known_servers.clone(), now));
-        }
-        opened
+
+        opening.open_nodes(&self.targets, known_servers);
+        opening
     }
 
+    /// The network in memory, if the nodes are there.
     #[cfg(feature = "test-util")]
     fn transport(&self) -> Option<Arc<dyn crate::node::Transport>> {
         #[cfg(test)]
@@ -566,7 +548,7 @@ impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The URLs may hold passwords.
         f.debug_struct("Builder")
-            .field("nodes", &self.sources.len())
+            .field("nodes", &self.targets.len())
             .field("settings", &self.settings)
             .finish_non_exhaustive()
     }
@@ -601,149 +583,21 @@ impl<T: IntoIterator<Item: AsRef<str>>> sealed::Urls<Vec<String>> for T {
     }
 }
 
-/// A partition whose nodes are opened, but whose driver does not run yet.
-struct Opened {
-    nodes: Vec<Node>,
-    context: Context,
-    id: ClientId,
-    pushes: mpsc::Receiver<Pushed>,
-}
-
-impl Opened {
-    fn new(settings: &Settings, partition: usize, label: &str) -> Self {
-        let name = settings.client_name.clone().unwrap_or_else(default_name);
-        let (id, (inbox, pushes)) = (ClientId::new(Rng.uuid(), &name), Inbox::new());
-        let (settings, channel, label) = (
-            Arc::new(Settings {
-                client_name: Some(name),
-                ..settings.clone()
-            }),
-            id.channel().into(),
-            label.into(),
-        );
-        let context = Context {
-            index: 0,
-            node: Arc::default(),
-            partition,
-            clock: Clock::Boot,
-            settings,
-            channel,
-            label,
-            inbox,
-            #[cfg(feature = "tls")]
-            tls: Arc::default(),
-            #[cfg(feature = "test-util")]
-            transport: None,
-        };
-        Self {
-            nodes: Vec::new(),
-            context,
-            id,
-            pushes,
-        }
-    }
-
-    /// The context of the node that has this `index` in the client's list.
-    fn context_of(&self, index: usize, target: &Target) -> Context {
-        Context {
-            index,
-            node: target.name(index).into(),
-            ..self.context.clone()
-        }
-    }
-
-    fn status(&self) -> Vec<Status> {
-        self.nodes.iter().map(|node| node.status()).collect()
-    }
-
-    /// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other
-    /// nodes. Waits longer if their replies decide whether the restart grace applies (R5).
-    async fn greet(self) -> Result<Driver, BuildError> {
-        let Context {
-            clock,
-            settings,
-            inbox,
-            ..
-        } = &self.context;
-        let (mut known, since) = (Nodes::new(self.status(), &settings.timing), clock.now());
-        let (limit, mut last_call) = (since.plus(settings.connect_timeout), None);
-        loop {
-            let (status, now) = (self.status(), clock.now());
-            let mut failures = Vec::new();
-            for (node, status) in self.nodes.iter().zip(&status) {
-                match status.session.clone() {
-                    Ok(_) => {}
-                    Err(_) if status.resumes.is_some() => {}
-                    Err(cause @ Cause::WrongServer(_)) => {
-                        return Err(BuildError::WrongServer(node.error(cause)));
-                    }
-                    Err(cause) => failures.push(node.error(cause)),
-                }
-            }
-            let is_complete = status.iter().all(|status| status.attempt.is_some());
-            known.update(status, now, &settings.timing);
-            if known.quorum().possible_without(failures.len()) {
-                let is_late =
-                    *last_call.get_or_insert(now.plus(settings.timing.node_timeout)) <= now;
-                // Wait while the remaining nodes could still show that this is a new deployment.
-                let is_known = !known.may_leave_grace(now, &settings.timing);
-                if is_known && (is_complete || is_late) || limit <= now {
-                    return Ok(self.start(known));
-                }
-            } else if limit <= now {
-                return Err(BuildError::Unreachable {
-                    waited: now.since(since),
-                    failures,
-                });
-            }
-            let next = last_call
-                .filter(|last_call| *last_call > now)
-                .map_or(limit, |it| it.min(limit));
-            tokio::select! {
-                biased;
-                () = inbox.notify.notified() => {}
-                () = clock.sleep_until(next) => {}
-            }
-        }
-    }
-
-    /// Starts the driver, whatever the state of the nodes.
-    fn start_lazily(self) -> Driver {
-        let known = Nodes::new(self.status(), &self.context.settings.timing);
-        self.start(known)
-    }
-
-    /// Starts the driver. `known` is what the client has seen of the nodes so far.
-    fn start(self, known: Nodes) -> Driver {
-        Driver::start(self.nodes, known, self.context, self.id, self.pushes)
-    }
-}
-
 /// Rejects an address that appears twice, because that server would have two votes.
-fn refuse_twins(sources: &[Target]) -> Result<(), BuildError> {
-    let mut known = BTreeMap::new();
-    for (second, source) in sources.iter().enumerate() {
-        let server = match source {
+fn refuse_twins(targets: &[Target]) -> Result<(), BuildError> {
+    let mut first_mentions = BTreeMap::new();
+    for (index, target) in targets.iter().enumerate() {
+        // Two databases of one server are still one server.
+        let server = match target {
             Target::Address(address) => address.server().to_owned(),
-            source => source.name(second),
+            target => target.name(index),
         };
-        if let Some(first) = known.insert(server.clone(), second) {
-            let reason = format!("lists {server} twice, as nodes {first} and {second}");
+
+        if let Some(first) = first_mentions.get(&server) {
+            let reason = format!("lists {server} twice, as nodes {first} and {index}");
             return Err(BuildError::invalid("nodes", reason));
         }
+        first_mentions.insert(server, index);
     }
     Ok(())
-}
-
-/// Host name and process id.
-fn default_name() -> String {
-    #[cfg(unix)]
-    let host = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
-    #[cfg(not(unix))]
-    let host = std::env::var("COMPUTERNAME").unwrap_or_default();
-    let host: String = host.chars().filter(|c| !c.is_control()).take(100).collect();
-    format!("{host}:{}", std::process::id())
 }

@@ -103,64 +103,44 @@ struct Keys {
 }
 
 impl From<Config> for Builder {
-    fn from(Config(config): Config) -> Self {
-        let builder = match config.nodes {
+    fn from(Config(keys): Config) -> Self {
+        let builder = match &keys.nodes {
             Urls::List(urls) => Self::default().nodes(urls),
             Urls::Text(urls) => Self::default().nodes([urls]),
         };
-        let builder = match (config.username, config.password) {
-            (user, Some(Password::Text(password))) => {
-                let login = Credentials {
-                    username: user.filter(|name| !name.is_empty()),
-                    password,
-                };
-                builder.credentials(move |_node| login.clone())
-            }
-            (Some(_), None) => builder.refuse("username", "needs a password"),
-            (None, None) => builder,
-        };
+
         builder
-            .with(config.client_name, Self::client_name)
-            .with(config.key_prefix, Self::key_prefix)
-            .duration(
-                "connect_timeout",
-                config.connect_timeout,
-                Self::connect_timeout,
-            )
-            .duration("wait_timeout", config.wait_timeout, Self::wait_timeout)
-            .duration("max_hold", config.max_hold, Self::max_hold)
-            .duration("node_timeout", config.node_timeout, Self::node_timeout)
-            .duration("restart_grace", config.restart_grace, Self::restart_grace)
-            .duration("address_lag", config.address_lag, Self::address_lag)
-            .with(config.partitions, Self::partitions)
-            .with(config.wait_after_cold_start, Self::wait_after_cold_start)
-            .with(config.clock_drift_factor, Self::clock_drift_factor)
-            .with(config.retry_count, Self::retry_count)
-            .duration("retry_delay", config.retry_delay, Self::retry_delay)
-            .count(
-                "fifo_retry_count",
-                config.fifo_retry_count,
-                Self::fifo_retry_count,
-            )
-            .duration(
-                "fifo_retry_delay",
-                config.fifo_retry_delay,
-                Self::fifo_retry_delay,
-            )
-            .count(
-                "fifo_queue_length",
-                config.fifo_queue_length,
-                Self::fifo_queue_length,
-            )
-            .duration(
-                "fifo_ephemeral_ttl",
-                config.fifo_ephemeral_ttl,
-                Self::fifo_ephemeral_ttl,
-            )
+            .with_login(keys.username.as_deref(), keys.password.as_ref())
+            .with_plain_values(&keys)
+            .with_durations(&keys)
+            .with_counts(&keys)
     }
 }
 
 impl Builder {
+    fn with_login(self, username: Option<&str>, password: Option<&Password>) -> Self {
+        let password = match (username, password) {
+            (_, Some(Password::Text(password))) => password.clone(),
+            (Some(_), None) => return self.refuse("username", "needs a password"),
+            (None, None) => return self,
+        };
+
+        // An environment variable that is set but empty names no user.
+        let username = username.filter(|name| !name.is_empty()).map(str::to_owned);
+        let login = Credentials { username, password };
+        self.credentials(move |_node| login.clone())
+    }
+
+    /// Applies the settings that `serde` has already parsed.
+    fn with_plain_values(self, keys: &Keys) -> Self {
+        self.with(keys.client_name.clone(), Self::client_name)
+            .with(keys.key_prefix.clone(), Self::key_prefix)
+            .with(keys.partitions, Self::partitions)
+            .with(keys.wait_after_cold_start, Self::wait_after_cold_start)
+            .with(keys.clock_drift_factor, Self::clock_drift_factor)
+            .with(keys.retry_count, Self::retry_count)
+    }
+
     /// Applies a setting if it is given.
     fn with<T>(self, value: Option<T>, set: impl FnOnce(Self, T) -> Self) -> Self {
         match value {
@@ -169,38 +149,54 @@ impl Builder {
         }
     }
 
-    /// Applies a duration with its unit. A bare number is refused, because it could be seconds or
-    /// milliseconds.
-    fn duration(
-        self,
-        setting: &'static str,
-        value: Option<Written>,
-        set: fn(Self, Duration) -> Self,
-    ) -> Self {
-        match value.map(|value| humantime::parse_duration(&value.text())) {
-            Some(Err(_)) => {
-                self.refuse(setting, "must be a duration with its unit, such as \"30s\"")
-            }
-            parsed => self.with(parsed.and_then(Result::ok), set),
+    /// Applies the durations. A bare number is refused, because it could be seconds or milliseconds.
+    #[rustfmt::skip]
+    fn with_durations(mut self, keys: &Keys) -> Self {
+        let durations: [Setting<'_, Duration>; 9] = [
+            ("connect_timeout", &keys.connect_timeout, Self::connect_timeout),
+            ("wait_timeout", &keys.wait_timeout, Self::wait_timeout),
+            ("max_hold", &keys.max_hold, Self::max_hold),
+            ("node_timeout", &keys.node_timeout, Self::node_timeout),
+            ("restart_grace", &keys.restart_grace, Self::restart_grace),
+            ("address_lag", &keys.address_lag, Self::address_lag),
+            ("retry_delay", &keys.retry_delay, Self::retry_delay),
+            ("fifo_retry_delay", &keys.fifo_retry_delay, Self::fifo_retry_delay),
+            ("fifo_ephemeral_ttl", &keys.fifo_ephemeral_ttl, Self::fifo_ephemeral_ttl),
+        ];
+
+        for (name, value, set) in durations {
+            let Some(value) = value else { continue };
+            self = match humantime::parse_duration(&value.text()) {
+                Ok(duration) => set(self, duration),
+                Err(_) => self.refuse(name, "must be a duration with its unit, such as \"30s\""),
+            };
         }
+        self
     }
 
-    fn count(
-        self,
-        setting: &'static str,
-        value: Option<Written>,
-        set: fn(Self, Option<u32>) -> Self,
-    ) -> Self {
-        match value.map(Written::text) {
-            Some(text) if text == "unlimited" => set(self, None),
-            Some(text) => match text.parse() {
+    /// Applies the numbers that may be "unlimited".
+    #[rustfmt::skip]
+    fn with_counts(mut self, keys: &Keys) -> Self {
+        let counts: [Setting<'_, Option<u32>>; 2] = [
+            ("fifo_retry_count", &keys.fifo_retry_count, Self::fifo_retry_count),
+            ("fifo_queue_length", &keys.fifo_queue_length, Self::fifo_queue_length),
+        ];
+
+        for (name, value, set) in counts {
+            let Some(value) = value else { continue };
+            let text = value.text();
+            self = match text.parse() {
                 Ok(count) => set(self, Some(count)),
-                Err(_) => self.refuse(setting, "must be a number or \"unlimited\""),
-            },
-            None => self,
+                Err(_) if text == "unlimited" => set(self, None),
+                Err(_) => self.refuse(name, "must be a number or \"unlimited\""),
+            };
         }
+        self
     }
 }
+
+/// A setting's name, its value if that is given, and its method on the builder.
+type Setting<'a, T> = (&'static str, &'a Option<Written>, fn(Builder, T) -> Builder);
 
 /// A value as it is written. It is parsed later, so that an error can name its setting.
 #[derive(Clone, Debug, Deserialize)]
@@ -212,10 +208,10 @@ enum Written {
 }
 
 impl Written {
-    fn text(self) -> String {
+    fn text(&self) -> String {
         match self {
             Self::Number(number) => number.to_string(),
-            Self::Text(text) => text,
+            Self::Text(text) => text.clone(),
             Self::Other(_) => String::new(),
         }
     }

@@ -3,6 +3,7 @@
 pub(crate) mod builder;
 #[cfg(feature = "serde")]
 pub(crate) mod config;
+mod opening;
 pub(crate) mod semaphore;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -335,13 +336,8 @@ impl FifoRedlock {
 
 impl fmt::Debug for FifoRedlock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes: Vec<&str> = self
-            .client
-            .table
-            .nodes
-            .iter()
-            .map(|node| node.name())
-            .collect();
+        let nodes = self.client.table.nodes.iter();
+        let nodes: Vec<&str> = nodes.map(|node| node.name()).collect();
         f.debug_struct("FifoRedlock")
             .field("nodes", &nodes)
             .finish()

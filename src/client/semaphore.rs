@@ -116,18 +116,17 @@ impl Semaphore {
             limit: self.permits,
         };
         let semaphore = resource(&table.settings.key_prefix, &self.name, kind)?;
-        let inspection = admin::inspect(table, &[semaphore])
-            .await
-            .map_err(|it| it.for_name(&self.name))?;
-        let permits = inspection
-            .holders()
-            .iter()
-            .map(|holder| match holder.mode() {
-                Mode::Permits { count, .. } => count,
-                Mode::Exclusive | Mode::Shared => 0,
-            });
-        let used = permits.fold(0, u32::saturating_add);
-        Ok(self.permits.saturating_sub(used))
+        let inspection = admin::inspect(table, &[semaphore]).await;
+        let inspection = inspection.map_err(|kind| kind.for_name(&self.name))?;
+
+        // Clients with a larger total may together hold more than this semaphore has.
+        let mut available = self.permits;
+        for holder in inspection.holders() {
+            if let Mode::Permits { count, .. } = holder.mode() {
+                available = available.saturating_sub(count);
+            }
+        }
+        Ok(available)
     }
 }
 

@@ -213,6 +213,15 @@ pub enum WrongServer {
 }
 
 impl WrongServer {
+    /// Whether this may come from an address that leads to the wrong server only for a while. A
+    /// login that the node itself refuses does not.
+    pub(super) fn may_pass(&self) -> bool {
+        matches!(
+            self,
+            Self::Tls(_) | Self::SeveralServers | Self::Unsupported(_) | Self::At { .. }
+        )
+    }
+
     /// The problem itself, whichever server has it.
     pub fn root(&self) -> &Self {
         match self {
@@ -266,10 +275,12 @@ pub enum SessionEnd {
     Switched,
 }
 
+/// The beginning of a message that names a voter's failure first, if there is one.
 fn lead_in(first: &Option<Box<Cause>>) -> String {
-    first
-        .as_ref()
-        .map_or_else(String::new, |cause| format!("{cause}; "))
+    match first {
+        Some(cause) => format!("{cause}; "),
+        None => String::new(),
+    }
 }
 
 fn sentinel_advice(is_assumed: bool) -> &'static str {
@@ -280,6 +291,7 @@ fn sentinel_advice(is_assumed: bool) -> &'static str {
     }
 }
 
+/// What a server's error code means, in parentheses; empty for an unknown code.
 fn meaning(code: &str) -> &'static str {
     match code {
         "OOM" => " (out of memory)",

@@ -67,6 +67,7 @@ impl Error {
                 failures,
                 ..
             } => {
+                // A quorum is possible as long as enough nodes may recover by themselves.
                 let lasting = failures.iter().filter(|failure| failure.cause.is_lasting());
                 needed + lasting.count() <= *nodes
             }
@@ -84,16 +85,10 @@ impl Error {
         let ErrorKind::NoQuorum { failures, .. } = &self.kind else {
             return false;
         };
-        failures.iter().any(|failure| {
-            matches!(
-                failure.cause,
-                Cause::WrongServer(
-                    WrongServer::Tls(_)
-                        | WrongServer::SeveralServers
-                        | WrongServer::Unsupported(_)
-                        | WrongServer::At { .. }
-                )
-            )
+
+        failures.iter().any(|failure| match &failure.cause {
+            Cause::WrongServer(problem) => problem.may_pass(),
+            _ => false,
         })
     }
 }
@@ -148,7 +143,8 @@ pub enum ErrorKind {
         waiting: u64,
     },
     /// Redis could not decide the outcome: the server, or a majority of several, is unreachable or
-    /// paused, or had not replied when the request's time limit ended. A lease keeps the time that it has left, and a release goes on in the background.
+    /// paused, or had not replied when the request's time limit ended. A lease keeps the time that
+    /// it has left, and a release goes on in the background.
     #[error("{}", no_quorum(*nodes, *needed, *agreed, failures))]
     #[non_exhaustive]
     NoQuorum {
@@ -295,39 +291,43 @@ impl BuildError {
 
 /// The beginning of a message about the lock `name`. A name may be long, and may hold line breaks.
 fn about(name: Option<&str>) -> String {
-    name.map_or_else(String::new, |name| {
-        format!("lock `{:.200}`: ", name.escape_debug().to_string())
-    })
+    let Some(name) = name else {
+        return String::new();
+    };
+    let escaped = name.escape_debug().to_string();
+    format!("lock `{escaped:.200}`: ")
 }
 
-/// Describes a request's position and the time left on the lease in its way.
+/// Describes a request's position and what was in its way, and says what to do about it.
 fn waiting(position: u64, holder_ttl: Option<Duration>, is_foreign: bool) -> String {
+    const ADVICE: &str = "see wait_timeout and wait_forever";
+
     let place = match position {
         0 => "while next in the queue".to_owned(),
         1 => "with 1 waiter ahead".to_owned(),
         _ => format!("with {position} waiters ahead"),
     };
-    let cause = match holder_ttl {
-        Some(left) if is_foreign => {
-            return format!(
-                "{place}: the name is a Redis key that another program has set, for {left:.1?} more; keep locks apart with key_prefix"
-            );
-        }
-        Some(left) => format!("{place} (the lease in the way had {left:.1?} left, unless renewed)"),
-        None => place,
+    let Some(left) = holder_ttl else {
+        return format!("{place}; {ADVICE}");
     };
-    cause + "; see wait_timeout and wait_forever"
+
+    if is_foreign {
+        return format!(
+            "{place}: the name is a Redis key that another program has set, for {left:.1?} more; \
+             keep locks apart with key_prefix"
+        );
+    }
+    format!("{place} (the lease in the way had {left:.1?} left, unless renewed); {ADVICE}")
 }
 
+/// The message of [`ErrorKind::NoQuorum`]. A user with one node is not told about quorums.
 fn no_quorum(nodes: usize, needed: usize, agreed: usize, failures: &[NodeError]) -> String {
+    let tally = format!("{agreed} of {nodes} nodes agreed, {needed} needed");
     match (nodes, failures) {
         (1, []) => "Redis did not confirm the lock in time".to_owned(),
         (1, _) => causes(failures),
-        (_, []) => format!("no quorum: {agreed} of {nodes} nodes agreed, {needed} needed"),
-        _ => format!(
-            "no quorum: {}; {agreed} of {nodes} nodes agreed, {needed} needed",
-            causes(failures)
-        ),
+        (_, []) => format!("no quorum: {tally}"),
+        _ => format!("no quorum: {}; {tally}", causes(failures)),
     }
 }
 
