@@ -4,6 +4,7 @@
 //! it as they would to a real server. It can also fail like one: it can be stopped, restarted
 //! empty, paused, slowed, or replaced by its replica.
 
+mod commands;
 pub(crate) mod deployment;
 pub(crate) mod lua;
 pub(crate) mod network;

@@ -3,90 +3,15 @@
 //! No task copies anything. A write waits in each replica's queue until its lag has passed, and
 //! [`Fleet::replicate`] applies what is due before any command runs.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::time::Duration;
 
-use super::server::{Condition, Fleet, PORT, ServerId, host_name};
+use super::server::{Condition, Fleet, ServerId, Write};
+#[cfg(test)]
+use super::{server::ReplicationState, store::Store};
 use crate::runtime::Rng;
 
 /// How often a replica reports its offset to its primary.
 const ACKNOWLEDGE: Duration = Duration::from_secs(1);
-
-/// One server's part in a replicated group.
-pub(crate) struct ReplicationState {
-    /// The server that this one replicates; `None` if this server acts as a primary.
-    pub(crate) primary: Option<ServerId>,
-    /// How long a write takes to reach this replica.
-    pub(crate) lag: Duration,
-    /// The replicas that this server lists, each with the offset and the time of its last
-    /// acknowledgement.
-    pub(crate) replicas: BTreeMap<ServerId, (u64, Duration)>,
-    /// How often a replica has attached.
-    pub(super) syncs: u64,
-    pub(super) id: u128,
-    offset: u64,
-    /// The id of the previous stream, and the offset at which it ended.
-    former: Option<(u128, u64)>,
-    has_backlog: bool,
-    incoming: VecDeque<Write>,
-    next_acknowledgement: Duration,
-}
-
-/// A write on its way to a replica.
-struct Write {
-    arrives: Duration,
-    /// The primary's clock. Expiries are replicated as absolute times.
-    millis: i64,
-    words: Vec<String>,
-}
-
-impl ReplicationState {
-    /// The state of a server that has just started.
-    pub(super) fn new() -> Self {
-        Self {
-            primary: None,
-            lag: Duration::ZERO,
-            replicas: BTreeMap::new(),
-            syncs: 0,
-            id: Rng.uuid().as_u128(),
-            offset: 0,
-            former: None,
-            has_backlog: false,
-            incoming: VecDeque::new(),
-            next_acknowledgement: Duration::ZERO,
-        }
-    }
-
-    /// The reply to `INFO replication`.
-    pub(super) fn info(&self, now: Duration) -> String {
-        let Self { id, offset, .. } = self;
-        let role = if self.primary.is_some() {
-            "slave"
-        } else {
-            "master"
-        };
-        let mut info = format!(
-            "role:{role}\r\nconnected_slaves:{}\r\n",
-            self.replicas.len()
-        );
-        for (index, (replica, (offset, heard))) in self.replicas.iter().enumerate() {
-            let (ip, lag) = (host_name(*replica), now.saturating_sub(*heard).as_secs());
-            info += &format!(
-                "slave{index}:ip={ip},port={PORT},state=online,offset={offset},lag={lag}\r\n"
-            );
-        }
-        let (former, backlog) = (
-            self.former.unwrap_or_default().0,
-            u8::from(self.has_backlog),
-        );
-        info + &format!(
-            "master_replid:{id:040x}\r\nmaster_replid2:{former:040x}\r\n\
-             master_repl_offset:{offset}\r\nrepl_backlog_active:{backlog}\r\n"
-        )
-    }
-}
 
 impl Fleet {
     /// `REPLICAOF`: the replica copies the primary's data, and follows it from now on.
@@ -120,6 +45,19 @@ impl Fleet {
         self.detach(replica);
         let own = &mut self.servers[replica].replication;
         (own.former, own.id) = (Some((own.id, own.offset)), Rng.uuid().as_u128());
+    }
+
+    /// Starts a new process for a stopped primary, from an old copy of its keys. As in Redis, its
+    /// replication ids then look like those of a promoted replica.
+    #[cfg(test)]
+    pub(crate) fn start_from(&mut self, index: ServerId, snapshot: Store) {
+        let replication = std::mem::replace(
+            &mut self.servers[index].replication,
+            ReplicationState::new(),
+        );
+        self.start(index);
+        (self.servers[index].store, self.servers[index].replication) = (snapshot, replication);
+        self.promote(index);
     }
 
     /// Delivers all writes to a replica now, as `FAILOVER` does before it promotes that replica.
