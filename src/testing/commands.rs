@@ -22,6 +22,7 @@ use crate::node::{
 
 impl Fleet {
     /// Runs a client's command. Returns the reply, and the messages that a script has published.
+    /// `subscribers` returns how many clients listen on a channel of this server.
     pub(crate) fn execute(
         &mut self,
         index: ServerId,
@@ -30,151 +31,193 @@ impl Fleet {
     ) -> (Response, Vec<Message>) {
         self.replicate();
         let now = self.now();
+
+        if let ["EVALSHA", hash, call @ ..] = words
+            && self.servers[index].mode != ServerMode::Sentinel
+        {
+            return self.evalsha(index, now, hash, call, subscribers);
+        }
+        (self.plain_command(index, now, words), Vec::new())
+    }
+
+    /// Runs `EVALSHA hash call…`, where `call` has the number of keys, the keys and the arguments.
+    fn evalsha(
+        &mut self,
+        index: ServerId,
+        now: Duration,
+        hash: &str,
+        call: &[&str],
+        subscribers: impl Fn(&str) -> usize,
+    ) -> (Response, Vec<Message>) {
+        let script = match self.find_script(index, hash, call) {
+            Ok(script) => script,
+            Err(refusal) => return (Err(refusal), Vec::new()),
+        };
+
         let server = &mut self.servers[index];
-        let reply = match (server.mode, words) {
+        if !matches!(script, Script::Handshake | Script::Term) {
+            server.calls += 1;
+        }
+
+        let micros = server.micros(now);
+        let denied = server.denied_to_scripts;
+        let access = |words: &[&str]| self.access(index, now, words);
+        lua::run(script, call, micros, denied, subscribers, access)
+    }
+
+    /// The script that `EVALSHA hash call…` runs, if this server may run it.
+    fn find_script(&self, index: ServerId, hash: &str, call: &[&str]) -> Result<Script, String> {
+        if let [key_count, first_key, ..] = call
+            && *key_count != "0"
+        {
+            self.check_slot(index, first_key)?;
+        }
+
+        let script = self.servers[index].scripts.get(hash);
+        Ok(*script.ok_or("NOSCRIPT No matching script")?)
+    }
+
+    /// Replies to a command that runs no script.
+    fn plain_command(&mut self, index: ServerId, now: Duration, words: &[&str]) -> Response {
+        let server = &mut self.servers[index];
+        match (server.mode, words) {
             (_, ["HELLO" | "AUTH" | "CLIENT", ..]) => Ok(Value::Okay),
             (_, ["INFO", section]) => Ok(bulk(server.info(section, now))),
+
+            // A sentinel has no keys, and knows none of the commands below.
             (ServerMode::Sentinel, ["SENTINEL", words @ ..]) => self.sentinel(index, words),
             (ServerMode::Sentinel, _) => Err("ERR unknown command".to_owned()),
+
             (ServerMode::Cluster, ["CLUSTER", "SLOTS"]) => Ok(self.cluster_slots(index)),
             (ServerMode::Cluster, ["CLUSTER", "MYID"]) => Ok(member_id(index)),
+
             (_, ["TIME"]) => Ok(lua::time(server.micros(now))),
             (_, ["WAIT", _, _]) => Ok(count(self.prompt_replicas(index))),
-            (_, ["SCRIPT", "LOAD", code]) => server.load(code),
+            (_, ["SCRIPT", "LOAD", code]) => server.load_script(code),
             (_, ["SCRIPT", "FLUSH"]) => {
                 server.scripts.clear();
                 Ok(Value::Okay)
             }
-            (_, ["EVALSHA", hash, call @ ..]) => match self.script(index, hash, call) {
-                Ok(script) => {
-                    let (micros, denied) = (
-                        self.servers[index].micros(now),
-                        self.servers[index].denied_to_scripts,
-                    );
-                    let command = |words: &[&str]| self.access(index, now, words);
-                    return lua::run(script, call, micros, denied, subscribers, command);
-                }
-                Err(error) => Err(error),
-            },
-            (_, [_, key, ..]) => self
-                .route(index, key)
-                .and_then(|()| self.access(index, now, words).map_err(str::to_owned)),
-            _ => self.access(index, now, words).map_err(str::to_owned),
-        };
-        (reply, Vec::new())
-    }
 
-    /// The script that `EVALSHA hash call…` runs, if this server may run it.
-    fn script(&mut self, index: ServerId, hash: &str, call: &[&str]) -> Result<Script, String> {
-        if let [keys, key, ..] = call
-            && *keys != "0"
-        {
-            self.route(index, key)?;
+            _ => {
+                if let [_name, key, ..] = words {
+                    self.check_slot(index, key)?;
+                }
+                self.access(index, now, words).map_err(str::to_owned)
+            }
         }
-        let server = &mut self.servers[index];
-        let script = *server
-            .scripts
-            .get(hash)
-            .ok_or("NOSCRIPT No matching script")?;
-        server.calls += u64::from(!matches!(script, Script::Handshake | Script::Term));
-        Ok(script)
     }
 
     /// Runs a command on a server's keys, and replicates it if it has changed them.
     pub(super) fn access(&mut self, index: ServerId, now: Duration, words: &[&str]) -> Outcome {
         let server = &mut self.servers[index];
-        let (is_write, millis) = (Store::is_write(words), server.millis(now));
-        if is_write && server.replication.primary.is_some() {
+        let millis = server.millis(now);
+        if !Store::is_write(words) {
+            return server.store.command(millis, words);
+        }
+
+        if server.replication.primary.is_some() {
             return Err("READONLY You can't write against a read only replica.");
         }
-        if is_write && server.refuses_writes {
+        if server.refuses_writes {
             return Err("MISCONF Errors writing to the AOF file");
         }
         let reply = server.store.command(millis, words)?;
-        if is_write && (words[0] == "ZADD" || !matches!(reply, Value::Nil | Value::Int(0))) {
+
+        // `ZADD` counts only new members, so it replies 0 even if it has changed a score.
+        let reports_change = !matches!(reply, Value::Nil | Value::Int(0));
+        if reports_change || matches!(words, ["ZADD", ..]) {
             self.propagate(index, millis, words);
         }
         Ok(reply)
     }
 
-    /// Redirects a command if the server is in a cluster, and does not serve the hash slot of
-    /// `key`.
-    fn route(&self, index: ServerId, key: &str) -> Result<(), String> {
+    /// Fails with a redirection if the server is in a cluster, and believes that another member
+    /// serves the hash slot of `key`.
+    fn check_slot(&self, index: ServerId, key: &str) -> Result<(), String> {
         let server = &self.servers[index];
-        let mut view = server
-            .view
-            .iter()
-            .filter(|_| server.mode == ServerMode::Cluster);
-        match view.find(|shard| shard.primary != index && shard.slots.contains(&hash_slot(key))) {
-            Some(shard) => Err(format!(
-                "MOVED {} {}:{PORT}",
-                hash_slot(key),
-                host_name(shard.primary)
-            )),
-            None => Ok(()),
+        if server.mode != ServerMode::Cluster {
+            return Ok(());
         }
+
+        let slot = hash_slot(key);
+        for shard in &server.view {
+            if shard.primary != index && shard.slots.contains(&slot) {
+                let owner = host_name(shard.primary);
+                return Err(format!("MOVED {slot} {owner}:{PORT}"));
+            }
+        }
+        Ok(())
     }
 
+    /// Replies to `SENTINEL words…` from this sentinel's view, which may be out of date.
     fn sentinel(&self, index: ServerId, words: &[&str]) -> Response {
-        let server = &self.servers[index];
-        let sentinels = self
-            .servers
-            .iter()
-            .filter(|other| other.mode == ServerMode::Sentinel);
-        let others = if server.knows_peers {
-            sentinels.count() - 1
-        } else {
-            0
-        };
-        match (words, server.view.first()) {
+        let monitored = self.servers[index].view.first();
+        match (words, monitored) {
             (["myid"], _) => Ok(member_id(index)),
-            (["get-master-addr-by-name", SERVICE], Some(shard)) => Ok(Value::Array(vec![
-                self.announced(shard.primary),
-                bulk(PORT),
-            ])),
-            (["get-master-addr-by-name", _], _) => Ok(Value::Nil),
-            (["master", SERVICE], Some(shard)) => {
-                let fields = [
-                    [bulk("ip"), self.announced(shard.primary)],
-                    [bulk("port"), bulk(PORT)],
-                    [
-                        bulk("runid"),
-                        bulk(format!("{:040x}", self.servers[shard.primary].run_id)),
-                    ],
-                    [bulk("config-epoch"), bulk(shard.epoch)],
-                    [bulk("num-other-sentinels"), bulk(others)],
-                ];
-                Ok(Value::Array(fields.concat()))
+            (["get-master-addr-by-name", SERVICE], Some(shard)) => {
+                let host = self.announced_host(shard.primary);
+                Ok(Value::Array(vec![host, bulk(PORT)]))
             }
+            (["get-master-addr-by-name", _], _) => Ok(Value::Nil),
+            (["master", SERVICE], Some(shard)) => Ok(self.sentinel_master(index, shard)),
             _ => Err("ERR No such master with that name".to_owned()),
         }
     }
 
-    fn cluster_slots(&self, index: ServerId) -> Value {
-        let member = |it| Value::Array(vec![self.announced(it), count(PORT.into()), member_id(it)]);
-        let range = |Shard { slots, primary, .. }: &Shard| {
-            let replicas = self.servers[*primary].replication.replicas.keys().copied();
-            let head = [count(slots.start), count(slots.end - 1), member(*primary)];
-            Value::Array(head.into_iter().chain(replicas.map(member)).collect())
+    /// The reply to `SENTINEL master`: a flat list of fields and their values.
+    fn sentinel_master(&self, index: ServerId, shard: &Shard) -> Value {
+        let is_sentinel = |server: &&Server| server.mode == ServerMode::Sentinel;
+        let other_sentinels = if self.servers[index].knows_peers {
+            self.servers.iter().filter(is_sentinel).count() - 1
+        } else {
+            0
         };
-        Value::Array(self.servers[index].view.iter().map(range).collect())
+        let run_id = format!("{:040x}", self.servers[shard.primary].run_id);
+
+        let fields = [
+            [bulk("ip"), self.announced_host(shard.primary)],
+            [bulk("port"), bulk(PORT)],
+            [bulk("runid"), bulk(run_id)],
+            [bulk("config-epoch"), bulk(shard.epoch)],
+            [bulk("num-other-sentinels"), bulk(other_sentinels)],
+        ];
+        Value::Array(fields.concat())
     }
 
-    fn announced(&self, server: ServerId) -> Value {
+    /// The reply to `CLUSTER SLOTS`. Each shard has its first and last slot, its primary, and then
+    /// its replicas.
+    fn cluster_slots(&self, index: ServerId) -> Value {
+        let mut ranges = Vec::new();
+        for shard in &self.servers[index].view {
+            let mut range = vec![count(shard.slots.start), count(shard.slots.end - 1)];
+            range.push(self.cluster_member(shard.primary));
+            for &replica in self.servers[shard.primary].replication.replicas.keys() {
+                range.push(self.cluster_member(replica));
+            }
+            ranges.push(Value::Array(range));
+        }
+        Value::Array(ranges)
+    }
+
+    /// A server's host, port and id, as `CLUSTER SLOTS` lists them.
+    fn cluster_member(&self, server: ServerId) -> Value {
+        let host = self.announced_host(server);
+        Value::Array(vec![host, count(PORT.into()), member_id(server)])
+    }
+
+    fn announced_host(&self, server: ServerId) -> Value {
         bulk(host_name(self.servers[server].announced_as))
     }
 }
 
-/// The id of a sentinel or of a cluster's member, which outlasts a restart.
-fn member_id(server: ServerId) -> Value {
-    bulk(format!("{server:040x}"))
-}
-
 impl Server {
+    /// The reply to `INFO section`, with only the fields that clients read.
     fn info(&self, section: &str, now: Duration) -> String {
         match section {
             "server" => {
-                let (mode, run_id) = (format!("{:?}", self.mode).to_lowercase(), self.run_id);
+                let mode = format!("{:?}", self.mode).to_lowercase();
+                let run_id = self.run_id;
                 let uptime = self.millis(now) / 1000 - self.started as i64;
                 format!(
                     "redis_version:7.0.0\r\nredis_mode:{mode}\r\nrun_id:{run_id:040x}\r\n\
@@ -182,24 +225,28 @@ impl Server {
                 )
             }
             "replication" => self.replication.info(now),
-            "stats" => format!(
-                "sync_full:{}\r\nsync_partial_ok:0\r\n",
-                self.replication.syncs
-            ),
+            "stats" => {
+                let syncs = self.replication.syncs;
+                format!("sync_full:{syncs}\r\nsync_partial_ok:0\r\n")
+            }
             _ => String::new(),
         }
     }
 
-    fn load(&mut self, code: &str) -> Response {
+    /// `SCRIPT LOAD`, for the crate's own scripts. Returns the hash of `code`.
+    fn load_script(&mut self, code: &str) -> Response {
+        // A client may append a comment that names the server's incarnation, which changes the
+        // hash.
         let script = Script::ALL
             .into_iter()
-            .find(|script| code.starts_with(script.code()));
-        let script = script.ok_or("ERR memory nodes run only the scripts of redlock-fifo")?;
+            .find(|script| code.starts_with(script.code()))
+            .ok_or("ERR memory nodes run only the scripts of redlock-fifo")?;
         let hash = if code == script.code() {
             script.hash().to_owned()
         } else {
             sha1(code)
         };
+
         self.scripts.insert(hash.clone(), script);
         Ok(bulk(hash))
     }
@@ -208,29 +255,34 @@ impl Server {
 impl ReplicationState {
     /// The reply to `INFO replication`.
     fn info(&self, now: Duration) -> String {
-        let Self { id, offset, .. } = self;
-        let role = if self.primary.is_some() {
-            "slave"
-        } else {
-            "master"
+        let role = match self.primary {
+            Some(_) => "slave",
+            None => "master",
         };
-        let mut info = format!(
-            "role:{role}\r\nconnected_slaves:{}\r\n",
-            self.replicas.len()
-        );
-        for (index, (replica, (offset, heard))) in self.replicas.iter().enumerate() {
-            let (ip, lag) = (host_name(*replica), now.saturating_sub(*heard).as_secs());
+        let replica_count = self.replicas.len();
+        let mut info = format!("role:{role}\r\nconnected_slaves:{replica_count}\r\n");
+
+        for (index, (&replica, last)) in self.replicas.iter().enumerate() {
+            let ip = host_name(replica);
+            let offset = last.offset;
+            let lag = now.saturating_sub(last.heard_at).as_secs();
             info += &format!(
                 "slave{index}:ip={ip},port={PORT},state=online,offset={offset},lag={lag}\r\n"
             );
         }
-        let (former, backlog) = (
-            self.former.unwrap_or_default().0,
-            u8::from(self.has_backlog),
-        );
-        info + &format!(
-            "master_replid:{id:040x}\r\nmaster_replid2:{former:040x}\r\n\
+
+        let Self { id, offset, .. } = self;
+        let former_id = self.former.map_or(0, |former| former.id);
+        let backlog = u8::from(self.has_backlog);
+        info += &format!(
+            "master_replid:{id:040x}\r\nmaster_replid2:{former_id:040x}\r\n\
              master_repl_offset:{offset}\r\nrepl_backlog_active:{backlog}\r\n"
-        )
+        );
+        info
     }
+}
+
+/// The id of a sentinel or of a cluster's member, which outlasts a restart.
+fn member_id(server: ServerId) -> Value {
+    bulk(format!("{server:040x}"))
 }

@@ -60,10 +60,10 @@ pub(crate) fn run(
             Err("ERR This Redis command is not allowed from script")
         }
         ["TIME"] => Ok(time(micros)),
-        ["PUBSUB", "NUMSUB", channel] => Ok(Value::Array(vec![
-            bulk(channel),
-            count(subscribers(channel)),
-        ])),
+        ["PUBSUB", "NUMSUB", channel] => {
+            let listeners = count(subscribers(channel));
+            Ok(Value::Array(vec![bulk(channel), listeners]))
+        }
         ["PUBLISH", channel, payload] => {
             messages.push(Message {
                 channel: channel.to_owned(),
@@ -73,16 +73,21 @@ pub(crate) fn run(
         }
         _ => access(words),
     };
-    let reply = INTERPRETER.with(|lua| {
-        lua.as_ref()
-            .map_err(Clone::clone)?
-            .run(script, call, &mut command)
+
+    let outcome = INTERPRETER.with(|interpreter| match interpreter {
+        Ok(interpreter) => interpreter.run(script, call, &mut command),
+        Err(error) => Err(error.clone()),
     });
-    let message = |error| match error {
+    (outcome.map_err(error_reply), messages)
+}
+
+/// The message of the error reply for a script that has failed.
+fn error_reply(error: mlua::Error) -> String {
+    match error {
+        // `redis.call` raises the failed command's own reply, which begins with a code.
         mlua::Error::RuntimeError(message) => message,
         error => format!("ERR {error}"),
-    };
-    (reply.map_err(message), messages)
+    }
 }
 
 /// The reply to `TIME`.
@@ -98,14 +103,17 @@ struct Interpreter {
 }
 
 impl Interpreter {
+    /// Sets up the sandbox, and compiles all scripts.
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new();
         let sandbox = lua.load(SANDBOX).eval()?;
-        let compile = |script: Script| lua.load(script.code()).set_name("script").into_function();
-        let scripts = Script::ALL
-            .into_iter()
-            .map(compile)
-            .collect::<mlua::Result<_>>()?;
+
+        let mut scripts = Vec::new();
+        for script in Script::ALL {
+            let chunk = lua.load(script.code()).set_name("script");
+            scripts.push(chunk.into_function()?);
+        }
+
         Ok(Self {
             lua,
             sandbox,
@@ -113,32 +121,51 @@ impl Interpreter {
         })
     }
 
+    /// Runs `script` with the keys and arguments in `call`. `command` runs its Redis commands.
     fn run(
         &self,
         script: Script,
         call: &[&str],
         command: &mut dyn FnMut(&[&str]) -> Outcome,
     ) -> mlua::Result<Value> {
-        let split = call
-            .split_first()
-            .and_then(|(keys, rest)| rest.split_at_checked(keys.parse().ok()?));
-        let (keys, args) = split.ok_or_else(|| mlua::Error::runtime("ERR bad number of keys"))?;
-        let list = |words: &[&str]| self.lua.create_sequence_from(words.iter().copied());
-        let (script, keys, args) = (&self.scripts[script as usize], list(keys)?, list(args)?);
+        let Some((keys, args)) = split_call(call) else {
+            return Err(mlua::Error::runtime("ERR bad number of keys"));
+        };
+        let keys = self.lua.create_sequence_from(keys.iter().copied())?;
+        let args = self.lua.create_sequence_from(args.iter().copied())?;
+        let script = &self.scripts[script as usize];
+
+        // `command` borrows a server, so Lua may use it only within a scope.
         self.lua.scope(|scope| {
-            let command = scope.create_function_mut(|lua, words: Variadic<mlua::Value>| {
-                let words = words.iter().map(word).collect::<Result<Vec<_>, _>>()?;
-                match command(&words.iter().map(String::as_str).collect::<Vec<_>>()) {
-                    Ok(reply) => to_lua(lua, reply),
-                    Err(message) => lua
-                        .create_table_from([("err", message)])
-                        .map(mlua::Value::Table),
-                }
-            })?;
-            self.sandbox
-                .call((script, command, keys, args))
-                .map(from_lua)
+            let pcall = scope.create_function_mut(|lua, words| pcall(lua, words, command))?;
+            let result = self.sandbox.call((script, pcall, keys, args))?;
+            Ok(from_lua(result))
         })
+    }
+}
+
+/// Splits the words after the hash in `EVALSHA` into the keys and the arguments.
+fn split_call<'a>(call: &'a [&'a str]) -> Option<(&'a [&'a str], &'a [&'a str])> {
+    let (key_count, rest) = call.split_first()?;
+    let key_count = key_count.parse().ok()?;
+    rest.split_at_checked(key_count)
+}
+
+/// `redis.pcall`: runs a command, and returns an error reply as a table with the field `err`.
+fn pcall(
+    lua: &Lua,
+    arguments: Variadic<mlua::Value>,
+    command: &mut dyn FnMut(&[&str]) -> Outcome,
+) -> mlua::Result<mlua::Value> {
+    let words: Vec<String> = arguments.iter().map(word).collect::<Result<_, _>>()?;
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+
+    match command(&words) {
+        Ok(reply) => to_lua(lua, reply),
+        Err(message) => {
+            let table = lua.create_table_from([("err", message)])?;
+            Ok(mlua::Value::Table(table))
+        }
     }
 }
 
@@ -157,16 +184,21 @@ fn word(value: &mlua::Value) -> mlua::Result<String> {
 
 /// A command's reply, as a script sees it.
 fn to_lua(lua: &Lua, reply: Value) -> mlua::Result<mlua::Value> {
-    Ok(match reply {
+    let value = match reply {
         Value::Int(number) => mlua::Value::Number(number as f64),
         Value::BulkString(bytes) => mlua::Value::String(lua.create_string(bytes)?),
         Value::Okay => mlua::Value::Table(lua.create_table_from([("ok", "OK")])?),
-        Value::Array(values) => {
-            let values: Result<Vec<_>, _> = values.into_iter().map(|it| to_lua(lua, it)).collect();
-            mlua::Value::Table(lua.create_sequence_from(values?)?)
+        Value::Array(replies) => {
+            let mut values = Vec::with_capacity(replies.len());
+            for reply in replies {
+                values.push(to_lua(lua, reply)?);
+            }
+            mlua::Value::Table(lua.create_sequence_from(values)?)
         }
+        // Redis turns a nil reply into `false`.
         _ => mlua::Value::Boolean(false),
-    })
+    };
+    Ok(value)
 }
 
 /// A script's result, as a client sees it. Numbers are truncated, and a list ends at its first
@@ -177,12 +209,10 @@ fn from_lua(value: mlua::Value) -> Value {
         mlua::Value::Integer(number) => Value::Int(number as _),
         mlua::Value::Number(number) => Value::Int(number as i64),
         mlua::Value::String(text) => Value::BulkString(text.as_bytes().to_vec()),
-        mlua::Value::Table(list) => Value::Array(
-            list.sequence_values()
-                .map_while(Result::ok)
-                .map(from_lua)
-                .collect(),
-        ),
+        mlua::Value::Table(list) => {
+            let values = list.sequence_values().map_while(Result::ok);
+            Value::Array(values.map(from_lua).collect())
+        }
         _ => Value::Nil,
     }
 }

@@ -23,7 +23,7 @@ use std::{
 pub use self::deployment::Topology;
 use self::{
     deployment::Deployment,
-    network::{Link, Network, NetworkState, Socket},
+    network::{HostId, Network},
     server::{Condition, Server, ServerId, ServerMode, host_name},
     store::Store,
 };
@@ -32,6 +32,9 @@ use crate::{
     proto::resource::{self, Resource, SEMAPHORE, TERM},
     runtime::spawn,
 };
+
+/// The host that all clients of a [`MemoryDeployment`] run on.
+const CLIENT_HOST: HostId = 0;
 
 /// A set of servers in this process, which several clients can share.
 ///
@@ -126,21 +129,14 @@ impl MemoryDeployment {
     ///
     /// If the deployment is not [replicated](Self::replicated), or a replica is stopped or paused.
     pub fn fail_over(&self) {
-        let Some(deployment) = &mut self.setup().deployment else {
+        let mut setup = self.setup();
+        let Some(deployment) = &mut setup.deployment else {
             panic!("only a replicated deployment can fail over");
         };
+
         self.network.change(|state| {
-            for (shard, members) in deployment.members.clone().into_iter().enumerate() {
-                let primary = deployment.shards[shard].primary;
-                let is_fit = |it: &ServerId| *it != primary && state.fleet.is_running(*it);
-                let replica = members
-                    .into_iter()
-                    .find(is_fit)
-                    .expect("no replica is running");
-                state.stop(primary);
-                state.fleet.start(primary);
-                deployment.promote(state, shard, replica);
-                state.fleet.follow(primary, replica);
+            for shard in 0..deployment.shards.len() {
+                deployment.fail_over(state, shard);
             }
             deployment.announce(state);
         });
@@ -152,16 +148,21 @@ impl MemoryDeployment {
     ///
     /// If called outside a Tokio runtime.
     pub fn outage(&self, duration: Duration) {
-        self.servers()
-            .for_each(|node| node.turn(Condition::Running, Condition::Unreachable));
-        self.network
-            .change(|state| state.connections.values_mut().for_each(Socket::reset));
+        for server in self.servers() {
+            server.change_condition(Condition::Running, Condition::Unreachable);
+        }
+        self.network.change(|state| {
+            for connection in state.connections.values_mut() {
+                connection.reset();
+            }
+        });
+
         let memory = self.clone();
         spawn(async move {
             tokio::time::sleep(duration).await;
-            memory
-                .servers()
-                .for_each(|node| node.turn(Condition::Unreachable, Condition::Running));
+            for server in memory.servers() {
+                server.change_condition(Condition::Unreachable, Condition::Running);
+            }
         });
     }
 
@@ -189,37 +190,46 @@ impl MemoryDeployment {
 
     /// Handles on the servers that are primaries now: one for each shard, or all independent nodes.
     pub fn primaries(&self) -> Vec<MemoryServer> {
-        let shards = self.setup().deployment.as_ref().map(|it| it.shards.clone());
-        match shards {
-            Some(shards) => shards
-                .iter()
-                .map(|shard| self.server(shard.primary))
-                .collect(),
-            None => self.servers().collect(),
-        }
+        let Some(deployment) = self.setup().deployment.clone() else {
+            return self.servers().collect();
+        };
+
+        let shards = deployment.shards.iter();
+        shards.map(|shard| self.server(shard.primary)).collect()
     }
 
     /// The URLs of the nodes.
     pub(crate) fn urls(&self) -> Vec<String> {
-        match &self.setup().deployment {
-            Some(deployment) => vec![deployment.url.clone()],
-            None => self
-                .servers()
-                .map(|it| format!("redis://{}", host_name(it.index)))
-                .collect(),
+        if let Some(deployment) = &self.setup().deployment {
+            return vec![deployment.url.clone()];
         }
+
+        self.servers()
+            .map(|server| format!("redis://{}", host_name(server.index)))
+            .collect()
     }
 
     /// The network for a client whose keys begin with `prefix`.
     pub(crate) fn transport(&self, prefix: &str) -> Arc<dyn Transport> {
         let mut setup = self.setup();
-        if setup.prefixes.insert(prefix.to_owned()) {
-            setup
-                .deployment
-                .iter()
-                .for_each(|it| it.age(&mut self.network.state(), prefix));
+
+        // Each prefix has a term record of its own.
+        let is_new_prefix = setup.prefixes.insert(prefix.to_owned());
+        if is_new_prefix && let Some(deployment) = &setup.deployment {
+            deployment.backdate_first_term(&mut self.network.state(), prefix);
         }
-        self.network.transport(0)
+
+        self.network.transport(CLIENT_HOST)
+    }
+
+    /// The lock and the semaphore `name`, under the key prefix of each client so far.
+    fn resources_named(&self, name: &str) -> Vec<Resource> {
+        let mut resources = Vec::new();
+        for prefix in &self.setup().prefixes {
+            resources.extend(Resource::lock(prefix, name).ok());
+            resources.extend(Resource::semaphore(prefix, name).ok());
+        }
+        resources
     }
 
     fn setup(&self) -> MutexGuard<'_, Setup> {
@@ -263,24 +273,24 @@ impl MemoryServer {
     /// stopped first. Clients reconnect within 250 ms, or a second after a long outage.
     pub fn restart(&self) {
         self.stop();
+
         let setup = self.memory.setup();
         self.memory.network.change(|state| {
             state.fleet.start(self.index);
-            setup
-                .deployment
-                .iter()
-                .for_each(|it| it.resync(state, self.index));
+            if let Some(deployment) = &setup.deployment {
+                deployment.resync(state, self.index);
+            }
         });
     }
 
     /// Hangs the server, as SIGSTOP does: requests are buffered and get no reply.
     pub fn pause(&self) {
-        self.turn(Condition::Running, Condition::Paused);
+        self.change_condition(Condition::Running, Condition::Paused);
     }
 
     /// Ends a [`pause`](Self::pause), and runs the pending requests in order.
     pub fn resume(&self) {
-        self.turn(Condition::Paused, Condition::Running);
+        self.change_condition(Condition::Paused, Condition::Running);
         self.memory.network.serve(self.index);
     }
 
@@ -291,28 +301,17 @@ impl MemoryServer {
     /// As with a real eviction, another request can then get the lock before the holder notices.
     /// While the clock is paused, it can even get the same fencing token.
     pub fn forget(&self, name: &str) {
-        let prefixes = self.memory.setup().prefixes.clone();
-        let kinds = |prefix: &String| {
-            [
-                Resource::lock(prefix, name),
-                Resource::semaphore(prefix, name),
-            ]
-        };
-        let resources: Vec<Resource> = prefixes.iter().flat_map(kinds).flatten().collect();
-        let is_its = |key: &&str| {
-            resources
-                .iter()
-                .any(|it| it.keys().contains(&untagged(key)))
-        };
-        let keys: Vec<String> = self.with_server(|server, now| {
-            server
-                .store
-                .keys(now)
-                .filter(is_its)
-                .map(str::to_owned)
-                .collect()
+        let resources = self.memory.resources_named(name);
+        let own_keys: Vec<&str> = resources.iter().flat_map(Resource::keys).collect();
+
+        let mut stored_keys: Vec<String> = self.with_server(|server, now| {
+            let keys = server.store.keys(now);
+            keys.map(str::to_owned).collect()
         });
-        for key in keys {
+        stored_keys.retain(|key| own_keys.contains(&untagged(key)));
+
+        // A command also reaches the replicas, as an eviction does.
+        for key in stored_keys {
             let _ = self.command(&["DEL", &key]);
         }
     }
@@ -324,7 +323,10 @@ impl MemoryServer {
 
     /// Makes each round trip take `latency`, half of it on the way to the server. Defaults to none.
     pub fn set_latency(&self, latency: Duration) {
-        self.change_link(|link| link.delay = latency / 2..=latency / 2);
+        let one_way = latency / 2;
+        self.memory.network.change(|state| {
+            state.link(CLIENT_HOST, self.index).delay = one_way..=one_way;
+        });
     }
 
     /// Sets the server's clock forward by `step`.
@@ -349,15 +351,18 @@ impl MemoryServer {
     ///
     /// The message of the error reply, also for a command that memory nodes do not support.
     pub fn command(&self, words: &[&str]) -> Result<Option<String>, &'static str> {
-        let run = |state: &mut NetworkState| {
+        let reply = self.memory.network.change(|state| {
             state.fleet.replicate();
-            state.fleet.access(self.index, state.fleet.now(), words)
-        };
-        self.memory.network.change(run).map(|reply| match reply {
+            let now = state.fleet.now();
+            state.fleet.access(self.index, now, words)
+        })?;
+
+        let text = match reply {
             redis::Value::Okay => Some("OK".to_owned()),
             redis::Value::Int(number) => Some(number.to_string()),
             reply => codec::text(&reply).map(str::to_owned),
-        })
+        };
+        Ok(text)
     }
 
     /// The keys of the locks and semaphores that are held or waited for on this node. Empty if
@@ -372,28 +377,24 @@ impl MemoryServer {
         self.with_server(|server, _| server.calls)
     }
 
-    fn turn(&self, from: Condition, to: Condition) {
+    /// Puts the server into the condition `to`, but only if it is in the condition `from`.
+    fn change_condition(&self, from: Condition, to: Condition) {
         self.with_server(|server, _| {
-            server.condition = if server.condition == from {
-                to
-            } else {
-                server.condition
+            if server.condition == from {
+                server.condition = to;
             }
         });
-    }
-
-    fn change_link(&self, change: impl FnOnce(&mut Link)) {
-        self.memory
-            .network
-            .change(|state| change(state.link(0, self.index)));
     }
 
     /// Runs `act` on the server, with the server's clock in milliseconds.
     fn with_server<T>(&self, act: impl FnOnce(&mut Server, i64) -> T) -> T {
         self.memory.network.change(|state| {
             state.fleet.replicate();
-            let (now, server) = (state.fleet.now(), &mut state.fleet.servers[self.index]);
-            act(server, server.millis(now))
+
+            let now = state.fleet.now();
+            let server = &mut state.fleet.servers[self.index];
+            let millis = server.millis(now);
+            act(server, millis)
         })
     }
 }
@@ -408,25 +409,50 @@ impl fmt::Debug for MemoryServer {
 
 /// A key without the hash tag that clients put in front of it in a Redis Cluster.
 fn untagged(key: &str) -> &str {
-    let tagged = key
-        .split_once('}')
-        .filter(|(tag, _)| tag.contains("redlock-fifo:"));
-    tagged.map_or(key, |(_, key)| key)
+    match key.split_once('}') {
+        Some((tag, rest)) if tag.contains("redlock-fifo:") => rest,
+        _ => key,
+    }
 }
 
 /// The first keys of the locks and semaphores that have a holder or a queue, in order.
 fn locks_in_use(store: &Store, now: i64) -> Vec<String> {
-    let in_use = |key| match resource::owner_of(untagged(key)) {
-        _ if key.contains(TERM) => None,
-        // A semaphore's totals outlive its votes, and so does every counter.
-        (owner, 0) if !owner.ends_with(SEMAPHORE) => Some(owner),
-        (owner, 1) => Some(owner),
-        (owner, 2) if owner.ends_with(SEMAPHORE) => {
-            let (score, _) = store.members(now, key).ok()?.first()?;
-            (-score > now).then_some(owner)
-        }
-        _ => None,
-    };
-    let locks: BTreeSet<&str> = store.keys(now).filter_map(in_use).collect();
+    let keys = store.keys(now);
+    let locks: BTreeSet<&str> = keys
+        .filter_map(|key| owner_if_in_use(store, now, key))
+        .collect();
     locks.into_iter().map(str::to_owned).collect()
+}
+
+/// The first key of the lock or semaphore that `key` belongs to, if `key` shows that it is in use.
+fn owner_if_in_use<'a>(store: &Store, now: i64, key: &'a str) -> Option<&'a str> {
+    // The positions in `Resource::keys`.
+    const FIRST_KEY: usize = 0;
+    const QUEUE: usize = 1;
+    const WAITERS: usize = 2;
+
+    if key.contains(TERM) {
+        return None;
+    }
+
+    let (owner, position) = resource::owner_of(untagged(key));
+    let is_semaphore = owner.ends_with(SEMAPHORE);
+    let is_in_use = match position {
+        // A semaphore's first key has the total weight, which outlives the votes.
+        FIRST_KEY => !is_semaphore,
+        QUEUE => true,
+        WAITERS => is_semaphore && has_unexpired_vote(store, now, key),
+        // A counter outlives the votes too.
+        _ => false,
+    };
+    is_in_use.then_some(owner)
+}
+
+/// Whether a semaphore's key `waiters` lists a vote that has not expired.
+fn has_unexpired_vote(store: &Store, now: i64, waiters: &str) -> bool {
+    // A vote's score is its negated expiry, so the vote that lasts longest comes first.
+    match store.members(now, waiters) {
+        Ok([(score, _), ..]) => -score > now,
+        _ => false,
+    }
 }

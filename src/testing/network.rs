@@ -20,9 +20,9 @@ use std::{
 use futures::{FutureExt, future::BoxFuture};
 use redis::{PushKind, Value};
 use tokio::{
-    io::{AsyncWriteExt, BufReader, DuplexStream, duplex, split},
+    io::{AsyncWriteExt, BufReader, DuplexStream, ReadHalf, WriteHalf, duplex, split},
     sync::Notify,
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use super::{
@@ -37,6 +37,9 @@ use crate::{
 
 /// How long TCP takes to send a lost segment again.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
+
+/// How often in a row one message can be lost.
+const MOST_LOSSES: u32 = 8;
 
 /// A host's index in its network.
 pub(crate) type HostId = usize;
@@ -53,6 +56,7 @@ pub(crate) struct Network {
     pub(crate) tap: Arc<Mutex<Option<Tap>>>,
 }
 
+/// The servers, the clients' hosts, and the connections between them.
 pub(crate) struct NetworkState {
     pub(crate) fleet: Fleet,
     pub(crate) hosts: Vec<Host>,
@@ -86,6 +90,7 @@ pub(crate) struct Link {
     pub(crate) most_push_delay: Duration,
 }
 
+/// One connection, with the messages that are under way on it.
 #[derive(Default)]
 pub(crate) struct Socket {
     pub(crate) host: HostId,
@@ -99,6 +104,7 @@ pub(crate) struct Socket {
     pub(crate) replies: Pipe<Vec<u8>>,
     /// When the last reply arrives. Later ones queue behind it.
     pub(crate) last_reply: Duration,
+    /// Wakes the connection's task.
     changed: Arc<Notify>,
 }
 
@@ -115,20 +121,33 @@ pub(crate) struct Exchange {
     pub(crate) words: Vec<String>,
 }
 
+/// What the task of a connection does next for its client.
+enum Delivery {
+    Bytes(Vec<u8>),
+    EndOfStream,
+    /// Nothing has arrived yet. The task waits for a change, or until the next message is due.
+    Wait {
+        changed: Arc<Notify>,
+        limit: Option<Duration>,
+    },
+    /// Nothing more can arrive.
+    Finished,
+}
+
 impl Network {
     /// A network with one host and no servers. It follows tokio's clock.
     pub(crate) fn new() -> Self {
-        let (clock, hosts) = (Clock::tokio(), vec![Host::default()]);
-        let fleet = Fleet {
-            clock,
-            servers: Vec::new(),
-        };
+        let clock = Clock::tokio();
         let state = NetworkState {
-            fleet,
-            hosts,
+            fleet: Fleet {
+                clock,
+                servers: Vec::new(),
+            },
+            hosts: vec![Host::default()],
             connections: BTreeMap::new(),
             last_connection: 0,
         };
+
         Self {
             clock,
             state: Arc::new(Mutex::new(state)),
@@ -151,24 +170,26 @@ impl Network {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Changes the state, and then wakes all connections, whose messages may now be due.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut NetworkState) -> T) -> T {
         let mut state = self.state();
-        let changed = change(&mut state);
-        state
-            .connections
-            .values()
-            .for_each(|connection| connection.changed.notify_one());
-        changed
+        let result = change(&mut state);
+
+        for connection in state.connections.values() {
+            connection.changed.notify_one();
+        }
+        result
     }
 
     /// Runs the commands that have reached a server, in the order of their arrival.
     pub(crate) fn serve(&self, server: ServerId) {
         let mut tap = self.tap.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
-            // The tap runs while the state is unlocked, so that it can look at the servers.
             let Some((exchange, mut reply)) = self.state().run_next(server) else {
                 return;
             };
+
+            // The tap runs while the state is unlocked, so that it can look at the servers.
             if let Some(tap) = &mut *tap {
                 tap(&exchange, &mut reply);
             }
@@ -185,6 +206,7 @@ impl fmt::Debug for Network {
 }
 
 impl NetworkState {
+    /// The link between a host and a server, which is perfect until it is changed.
     pub(crate) fn link(&mut self, host: HostId, server: ServerId) -> &mut Link {
         self.hosts[host].links.entry(server).or_default()
     }
@@ -194,158 +216,253 @@ impl NetworkState {
         self.fleet.replicate();
         self.fleet.detach(server);
         self.fleet.servers[server].condition = Condition::Stopped;
-        self.connections
-            .values_mut()
-            .filter(|it| it.server == server)
-            .for_each(Socket::reset);
+
+        for connection in self.connections.values_mut() {
+            if connection.server == server {
+                connection.reset();
+            }
+        }
     }
 
-    /// When the next command of a connection can run, and when its next reply can be read.
-    fn next(&self, connection: &Socket) -> [Option<Duration>; 2] {
+    /// Adds a connection, and returns its id. Unless it `is_open`, the client will read only the
+    /// end of the stream.
+    fn add_connection(&mut self, host: HostId, server: ServerId, is_open: bool) -> u64 {
+        let mut connection = Socket {
+            host,
+            server,
+            is_open,
+            ..Socket::default()
+        };
+        if !is_open {
+            connection.reset();
+        }
+
+        self.last_connection += 1;
+        self.connections.insert(self.last_connection, connection);
+        self.last_connection
+    }
+
+    /// When the next command of a connection can run; `None` if there is none, or it is held up.
+    fn next_command_at(&self, connection: &Socket) -> Option<Duration> {
         let server = &self.fleet.servers[connection.server];
         let link = self.hosts[connection.host].links.get(&connection.server);
-        let accepts =
-            server.condition == Condition::Running && link.is_none_or(|it| !it.blocks_commands);
-        let command = connection.commands.front().filter(|_| accepts);
-        let reply = connection
-            .replies
-            .front()
-            .filter(|_| link.is_none_or(|it| !it.blocks_replies));
-        [
-            command.map(|(at, _)| server.busy_until.max(*at)),
-            reply.map(|(at, _)| *at),
-        ]
+        let is_blocked = link.is_some_and(|link| link.blocks_commands);
+        if is_blocked || server.condition != Condition::Running {
+            return None;
+        }
+
+        let (arrival, _) = connection.commands.front()?;
+        Some(server.busy_until.max(*arrival))
     }
 
-    /// Runs the command that has waited longest at a server, and publishes its messages.
-    fn run_next(&mut self, server: ServerId) -> Option<(Exchange, Response)> {
+    /// When the next reply of a connection can be read; `None` if there is none, or it is held up.
+    fn next_reply_at(&self, connection: &Socket) -> Option<Duration> {
+        let link = self.hosts[connection.host].links.get(&connection.server);
+        if link.is_some_and(|link| link.blocks_replies) {
+            return None;
+        }
+
+        let (arrival, _) = connection.replies.front()?;
+        Some(*arrival)
+    }
+
+    /// The connection whose next command has waited longest at `server`, among those that can run
+    /// now. The older connection wins a tie.
+    fn longest_waiting(&self, server: ServerId) -> Option<u64> {
         let now = self.fleet.now();
-        let is_due = |it: &Socket| self.next(it)[0].is_some_and(|due| due <= now);
-        let due = self
-            .connections
-            .iter()
-            .filter(|(_, it)| it.server == server && is_due(it));
-        let id = *due.min_by_key(|(_, it)| it.commands[0].0)?.0;
-        let connection = self.connections.get_mut(&id)?;
-        let (host, (_, Some((sent, owned)))) = (connection.host, connection.commands.pop_front()?)
-        else {
-            connection.reset();
-            return self.run_next(server);
-        };
-        let words: Vec<&str> = owned.iter().map(String::as_str).collect();
-        let (reply, messages) = if let ["SUBSCRIBE", channel] = words[..] {
-            connection.channel = Some(channel.to_owned());
-            let data = vec![bulk(channel), Value::Int(1)];
-            (
-                Ok(Value::Push {
-                    kind: PushKind::Subscribe,
-                    data,
-                }),
-                Vec::new(),
-            )
-        } else {
-            let subscribers = |channel: &str| listeners(&self.connections, server, channel).count();
-            self.fleet.execute(server, &words, subscribers)
-        };
-        messages
-            .iter()
-            .for_each(|message| self.publish(server, message));
-        Some((
-            Exchange {
+        let candidates = self.connections.iter().filter_map(|(&id, connection)| {
+            if connection.server != server || now < self.next_command_at(connection)? {
+                return None;
+            }
+            let (arrival, _) = connection.commands.front()?;
+            Some((*arrival, id))
+        });
+
+        let (_, id) = candidates.min()?;
+        Some(id)
+    }
+
+    /// Runs the command that has waited longest at a server. Returns `None` if none is due.
+    fn run_next(&mut self, server: ServerId) -> Option<(Exchange, Response)> {
+        loop {
+            let id = self.longest_waiting(server)?;
+            let connection = self.connections.get_mut(&id)?;
+            let (_arrival, command) = connection.commands.pop_front()?;
+
+            let Some((sent, words)) = command else {
+                // The client has closed its end, so the server closes its own.
+                connection.reset();
+                continue;
+            };
+
+            let exchange = Exchange {
                 connection: id,
-                host,
+                host: connection.host,
                 server,
                 sent,
-                words: owned,
-            },
-            reply,
-        ))
+                words,
+            };
+            let words: Vec<&str> = exchange.words.iter().map(String::as_str).collect();
+            let reply = match words[..] {
+                ["SUBSCRIBE", channel] => Ok(connection.subscribe(channel)),
+                _ => self.execute(server, &words),
+            };
+            return Some((exchange, reply));
+        }
     }
 
-    fn publish(&mut self, server: ServerId, Message { channel, payload }: &Message) {
-        let data = vec![bulk(channel), bulk(payload)];
+    /// Runs a command on a server, and publishes the messages of its script.
+    fn execute(&mut self, server: ServerId, words: &[&str]) -> Response {
+        let subscribers = |channel: &str| listeners(&self.connections, server, channel).count();
+        let (reply, messages) = self.fleet.execute(server, words, subscribers);
+
+        for message in &messages {
+            self.publish(server, message);
+        }
+        reply
+    }
+
+    /// Pushes a message to its channel's subscribers. Their links may lose, repeat or delay it.
+    fn publish(&mut self, server: ServerId, message: &Message) {
         let push = Ok(Value::Push {
             kind: PushKind::Message,
-            data,
+            data: vec![bulk(&message.channel), bulk(&message.payload)],
         });
-        for id in listeners(&self.connections, server, channel).collect::<Vec<_>>() {
-            let link = self.link(self.connections[&id].host, server).clone();
-            let copies = if happens(link.push_loss) {
-                0
-            } else {
-                1 + u8::from(happens(link.push_repeats))
-            };
-            (0..copies).for_each(|_| self.send_reply(id, &push, Rng.up_to(link.most_push_delay)));
+
+        let subscribers: Vec<u64> =
+            listeners(&self.connections, server, &message.channel).collect();
+        for id in subscribers {
+            let host = self.connections[&id].host;
+            let link = self.link(host, server).clone();
+            for _ in 0..link.draw_push_copies() {
+                let lateness = Rng.up_to(link.most_push_delay);
+                self.send_reply(id, &push, lateness);
+            }
         }
     }
 
     /// Sends a reply or a push. It arrives after all earlier ones, and then `lateness` later.
     fn send_reply(&mut self, id: u64, reply: &Response, lateness: Duration) {
-        let now = self.fleet.now();
-        let Some(&Socket {
-            host,
-            server,
-            is_open: true,
-            ..
-        }) = self.connections.get(&id)
-        else {
+        let Some(transit) = self.draw_transit(id) else {
             return;
         };
-        let sent = now.max(self.fleet.servers[server].busy_until);
-        let arrives = sent.saturating_add(self.link(host, server).transit());
-        if let Some(Socket {
-            replies,
-            last_reply,
-            changed,
-            ..
-        }) = self.connections.get_mut(&id)
-        {
-            *last_reply = arrives.max(*last_reply);
-            let arrives = last_reply.saturating_add(lateness);
-            let index = replies.partition_point(|(at, _)| *at <= arrives);
-            replies.insert(index, (arrives, Some(resp::encode(reply))));
-            changed.notify_one();
-        }
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
+
+        let busy_until = self.fleet.servers[connection.server].busy_until;
+        let sent = self.fleet.now().max(busy_until);
+        connection.last_reply = sent.saturating_add(transit).max(connection.last_reply);
+
+        // `last_reply` leaves out the lateness, so that later replies can overtake a late push.
+        let arrival = connection.last_reply.saturating_add(lateness);
+        let replies = &mut connection.replies;
+        let index = replies.partition_point(|(other_arrival, _)| *other_arrival <= arrival);
+        replies.insert(index, (arrival, Some(resp::encode(reply))));
+        connection.changed.notify_one();
     }
 
     /// Sends a command, or with `None` the end of the stream.
     fn send_command(&mut self, id: u64, words: Option<Vec<String>>) {
-        let Some(&Socket {
-            host,
-            server,
-            is_open: true,
-            ..
-        }) = self.connections.get(&id)
-        else {
+        let Some(transit) = self.draw_transit(id) else {
             return;
         };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
+
+        let sent = self.fleet.now();
+        let arrival = sent.saturating_add(transit);
+        let command = words.map(|words| (sent, words));
+        connection.commands.push_back((arrival, command));
+        connection.changed.notify_one();
+    }
+
+    /// How long the next message on a connection takes; `None` if the connection is closed.
+    fn draw_transit(&mut self, id: u64) -> Option<Duration> {
+        let connection = self.connections.get(&id)?;
+        if !connection.is_open {
+            return None;
+        }
+
+        let link = self.link(connection.host, connection.server);
+        Some(link.draw_transit())
+    }
+
+    /// Takes what has arrived for the client of a connection, or says how long to wait.
+    fn next_delivery(&mut self, id: u64) -> Delivery {
+        let Some(connection) = self.connections.get(&id) else {
+            return Delivery::Finished;
+        };
+        if !connection.is_open && connection.replies.is_empty() {
+            return Delivery::Finished;
+        }
+
         let now = self.fleet.now();
-        let arrives = now.saturating_add(self.link(host, server).transit());
-        if let Some(connection) = self.connections.get_mut(&id) {
-            connection
-                .commands
-                .push_back((arrives, words.map(|words| (now, words))));
-            connection.changed.notify_one();
+        let reply_at = self.next_reply_at(connection);
+        if reply_at.is_some_and(|due| due <= now) {
+            let connection = self.connections.get_mut(&id);
+            return connection.map_or(Delivery::Finished, Socket::take_reply);
+        }
+
+        // The connection's task also makes the server run its commands, so it must wake for those.
+        let command_at = self.next_command_at(connection);
+        let next_due = command_at.into_iter().chain(reply_at).min();
+        Delivery::Wait {
+            changed: connection.changed.clone(),
+            limit: next_due.map(|due| due.saturating_sub(now)),
         }
     }
 }
 
 impl Socket {
-    /// Closes the server's end at once.
+    /// Closes the server's end at once. What was under way is lost, and the client reads the end of
+    /// the stream.
     pub(crate) fn reset(&mut self) {
-        (self.is_open, self.channel) = (false, None);
+        self.is_open = false;
+        self.channel = None;
         self.commands.clear();
         self.replies = [(Duration::ZERO, None)].into();
         self.changed.notify_one();
     }
+
+    /// `SUBSCRIBE channel`. Returns the confirmation.
+    fn subscribe(&mut self, channel: &str) -> Value {
+        self.channel = Some(channel.to_owned());
+        Value::Push {
+            kind: PushKind::Subscribe,
+            data: vec![bulk(channel), Value::Int(1)],
+        }
+    }
+
+    fn take_reply(&mut self) -> Delivery {
+        match self.replies.pop_front() {
+            Some((_arrival, Some(bytes))) => Delivery::Bytes(bytes),
+            Some((_arrival, None)) => Delivery::EndOfStream,
+            None => Delivery::Finished,
+        }
+    }
 }
 
 impl Link {
-    /// How long the next message takes.
-    fn transit(&self) -> Duration {
-        let (least, most) = (*self.delay.start(), *self.delay.end());
-        let losses = (0..8).take_while(|_| happens(self.loss)).count() as u32;
-        least + Rng.up_to(most.saturating_sub(least)) + RETRANSMISSION * losses
+    /// How long the next message takes, including the retransmissions if it is lost.
+    fn draw_transit(&self) -> Duration {
+        let mut losses = 0;
+        while losses < MOST_LOSSES && happens(self.loss) {
+            losses += 1;
+        }
+
+        let least = *self.delay.start();
+        let spread = self.delay.end().saturating_sub(least);
+        least + Rng.up_to(spread) + RETRANSMISSION * losses
+    }
+
+    /// How many copies of the next push arrive.
+    fn draw_push_copies(&self) -> u32 {
+        if happens(self.push_loss) {
+            return 0;
+        }
+        if happens(self.push_repeats) { 2 } else { 1 }
     }
 }
 
@@ -370,15 +487,21 @@ fn listeners<'a>(
     server: ServerId,
     channel: &'a str,
 ) -> impl Iterator<Item = u64> + 'a {
-    let listens = move |it: &Socket| it.server == server && it.channel.as_deref() == Some(channel);
     connections
         .iter()
-        .filter(move |(_, it)| listens(it))
+        .filter(move |(_, connection)| connection.server == server)
+        .filter(move |(_, connection)| connection.channel.as_deref() == Some(channel))
         .map(|(id, _)| *id)
 }
 
+/// Draws whether an event with a chance of `percent` happens. A chance of zero draws nothing.
 fn happens(percent: u32) -> bool {
-    percent > 0 && Rng.uuid().as_fields().0 % 100 < percent
+    if percent == 0 {
+        return false;
+    }
+
+    let (random, ..) = Rng.uuid().as_fields();
+    random % 100 < percent
 }
 
 /// One host's access to the network. A server's IP address is its index.
@@ -394,61 +517,77 @@ impl Transport for Interface {
     }
 
     fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-        let state = &mut *self.network.state();
+        let mut state = self.network.state();
+        let server_count = state.fleet.servers.len();
         let host = &mut state.hosts[self.host];
-        let server = match host.names.get_mut(name) {
-            Some(servers) => servers
-                .pop_front()
-                .inspect(|server| servers.push_back(*server)),
-            None => (0..state.fleet.servers.len()).find(|server| host_name(*server) == name),
-        };
-        let address = server.map(|server| vec![(Ipv6Addr::from(server as u128), PORT).into()]);
+
+        // The answer is fixed now, so a slow look-up can return a server that has been replaced.
+        let server = host.look_up(name, server_count);
         let delay = host.dns_delay;
+
         Box::pin(async move {
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            address.ok_or_else(|| io::Error::other("no such host"))
+            let server = server.ok_or_else(|| io::Error::other("no such host"))?;
+            Ok(vec![address_of(server)])
         })
     }
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<DuplexStream>> {
-        let server = if let SocketAddr::V6(it) = address {
-            it.ip().to_bits() as usize
-        } else {
-            0
-        };
-        let (network, host) = (self.network.clone(), self.host);
+        let server = server_at(address);
         let mut state = self.network.state();
-        let link = state.link(host, server);
+
+        let link = state.link(self.host, server);
         if link.blocks_connecting {
             return pending().boxed();
         }
+
+        // A refusal is a message too, so the client hears it only if both directions work.
         let hears_refusal = !link.blocks_commands && !link.blocks_replies;
-        let is_open = matches!(
-            state.fleet.servers[server].condition,
-            Condition::Running | Condition::Paused
-        );
-        if !is_open && hears_refusal {
+        let condition = state.fleet.servers[server].condition;
+        let is_listening = matches!(condition, Condition::Running | Condition::Paused);
+        if !is_listening && hears_refusal {
             return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
         }
-        state.last_connection += 1;
-        let id = state.last_connection;
-        let mut connection = Socket {
-            host,
-            server,
-            is_open,
-            ..Socket::default()
-        };
-        if !is_open {
-            connection.reset();
-        }
-        state.connections.insert(id, connection);
+
+        let id = state.add_connection(self.host, server, is_listening);
         drop(state);
-        let (near, far) = duplex(usize::MAX);
+
+        let (client_end, network_end) = duplex(usize::MAX);
+        let carrier = Carrier {
+            network: self.network.clone(),
+            id,
+        };
         // This task belongs to the network, so it must go on while a test pauses the client.
-        tokio::spawn(Carrier { network, id }.run(far));
-        Box::pin(async { Ok(near) })
+        tokio::spawn(carrier.run(network_end));
+        Box::pin(async { Ok(client_end) })
+    }
+}
+
+impl Host {
+    /// The server that `name` leads to now, in a fleet of `server_count` servers.
+    fn look_up(&mut self, name: &str, server_count: usize) -> Option<ServerId> {
+        let Some(servers) = self.names.get_mut(name) else {
+            return (0..server_count).find(|&server| host_name(server) == name);
+        };
+
+        // The servers behind one name take turns.
+        let server = servers.pop_front()?;
+        servers.push_back(server);
+        Some(server)
+    }
+}
+
+fn address_of(server: ServerId) -> SocketAddr {
+    SocketAddr::from((Ipv6Addr::from(server as u128), PORT))
+}
+
+/// The inverse of [`address_of`]. Every IPv4 address leads to the first server.
+fn server_at(address: SocketAddr) -> ServerId {
+    match address {
+        SocketAddr::V6(address) => address.ip().to_bits() as usize,
+        SocketAddr::V4(_) => 0,
     }
 }
 
@@ -459,67 +598,67 @@ struct Carrier {
 }
 
 impl Carrier {
+    /// Moves messages in both directions, until nothing more can arrive for the client.
     async fn run(self, stream: DuplexStream) {
         let (reader, mut writer) = split(stream);
-        let send = async {
-            let mut reader = BufReader::new(reader);
-            while let Some(words) = resp::read_command(&mut reader).await {
-                self.network.state().send_command(self.id, Some(words));
-            }
-            self.network.state().send_command(self.id, None);
-            pending().await
-        };
-        let deliver = async {
-            // Commands that are under way still arrive after the client has closed its end.
-            while let Some(reply) = self.next_reply().await {
-                let _ = match reply {
-                    Some(bytes) => writer.write_all(&bytes).await,
-                    None => writer.shutdown().await,
-                };
-            }
-        };
         tokio::select! {
             biased;
-            () = send => {}
-            () = deliver => {}
+            () = self.send_commands(reader) => {}
+            () = self.deliver_replies(&mut writer) => {}
         }
     }
 
-    /// Runs commands until something arrives for the client. Returns `None` when nothing more can
-    /// arrive.
-    async fn next_reply(&self) -> Option<Option<Vec<u8>>> {
-        loop {
-            let server = self.network.state().connections.get(&self.id)?.server;
+    /// Puts the client's commands on their way to the server. This never returns.
+    async fn send_commands(&self, reader: ReadHalf<DuplexStream>) {
+        let mut reader = BufReader::new(reader);
+        while let Some(words) = resp::read_command(&mut reader).await {
+            self.network.state().send_command(self.id, Some(words));
+        }
+        self.network.state().send_command(self.id, None);
+
+        // Commands that are under way still arrive after the client has closed its end.
+        pending().await
+    }
+
+    /// Lets the server run the commands that are due, and hands the client what has arrived.
+    async fn deliver_replies(&self, writer: &mut WriteHalf<DuplexStream>) {
+        while let Some(server) = self.server() {
             self.network.serve(server);
-            let (changed, wait) = {
-                let mut state = self.network.state();
-                let (now, next) = (
-                    state.fleet.now(),
-                    state.next(state.connections.get(&self.id)?),
-                );
-                let connection = state.connections.get_mut(&self.id)?;
-                if next[1].is_some_and(|due| due <= now)
-                    || !connection.is_open && connection.replies.is_empty()
-                {
-                    return connection.replies.pop_front().map(|(_, reply)| reply);
+
+            // Writing fails if the client has gone, but its last commands must still run.
+            let delivery = self.network.state().next_delivery(self.id);
+            match delivery {
+                Delivery::Bytes(bytes) => {
+                    let _ = writer.write_all(&bytes).await;
                 }
-                let wait = next
-                    .into_iter()
-                    .flatten()
-                    .min()
-                    .map(|due| due.saturating_sub(now));
-                (connection.changed.clone(), wait)
-            };
-            match wait {
-                Some(wait) => drop(tokio::time::timeout(wait, changed.notified()).await),
-                None => changed.notified().await,
+                Delivery::EndOfStream => {
+                    let _ = writer.shutdown().await;
+                }
+                Delivery::Wait { changed, limit } => wait_for_change(&changed, limit).await,
+                Delivery::Finished => return,
             }
         }
+    }
+
+    /// The server at the other end, unless the connection has been removed.
+    fn server(&self) -> Option<ServerId> {
+        let state = self.network.state();
+        Some(state.connections.get(&self.id)?.server)
     }
 }
 
 impl Drop for Carrier {
     fn drop(&mut self) {
         self.network.state().connections.remove(&self.id);
+    }
+}
+
+/// Waits until `changed` is notified, but no longer than `limit`.
+async fn wait_for_change(changed: &Notify, limit: Option<Duration>) {
+    match limit {
+        Some(limit) => {
+            let _ = timeout(limit, changed.notified()).await;
+        }
+        None => changed.notified().await,
     }
 }

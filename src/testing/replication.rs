@@ -5,114 +5,138 @@
 
 use std::time::Duration;
 
-use super::server::{Condition, Fleet, ServerId, Write};
+use super::server::{Acknowledgement, Fleet, FormerStream, Server, ServerId, Write};
 #[cfg(test)]
 use super::{server::ReplicationState, store::Store};
 use crate::runtime::Rng;
 
 /// How often a replica reports its offset to its primary.
-const ACKNOWLEDGE: Duration = Duration::from_secs(1);
+const ACKNOWLEDGE_EVERY: Duration = Duration::from_secs(1);
 
 impl Fleet {
     /// `REPLICAOF`: the replica copies the primary's data, and follows it from now on.
     pub(crate) fn follow(&mut self, replica: ServerId, primary: ServerId) {
         self.detach(replica);
-        let Ok([replica_server, source]) = self.servers.get_disjoint_mut([replica, primary]) else {
+
+        let now = self.now();
+        let Ok([replica_server, primary_server]) =
+            self.servers.get_disjoint_mut([replica, primary])
+        else {
             return;
         };
-        replica_server.store.clone_from(&source.store);
-        let (own, its) = (&mut replica_server.replication, &mut source.replication);
-        if !std::mem::replace(&mut its.has_backlog, true) {
-            its.id = Rng.uuid().as_u128();
+        replica_server.store.clone_from(&primary_server.store);
+
+        // As in Redis, a primary begins a new stream when it gets its first replica.
+        let leader = &mut primary_server.replication;
+        if !leader.has_backlog {
+            leader.has_backlog = true;
+            leader.id = Rng.uuid().as_u128();
         }
-        if own.id != its.id {
+
+        let follower = &mut replica_server.replication;
+        if follower.id != leader.id {
             // A replica that has a write which the primary lacks cannot continue its stream.
-            own.former = its
+            follower.former = leader
                 .former
-                .filter(|(id, end)| *id == own.id && own.offset <= *end);
+                .filter(|former| former.id == follower.id && follower.offset <= former.end_offset);
         }
-        (own.primary, own.id, own.offset) = (Some(primary), its.id, its.offset);
-        own.has_backlog = true;
-        own.replicas.clear();
-        its.replicas
-            .insert(replica, (its.offset, self.clock.elapsed()));
-        its.syncs += 1;
+        follower.primary = Some(primary);
+        follower.id = leader.id;
+        follower.offset = leader.offset;
+        follower.has_backlog = true;
+        follower.replicas.clear();
+
+        let acknowledgement = Acknowledgement {
+            offset: leader.offset,
+            heard_at: now,
+        };
+        leader.replicas.insert(replica, acknowledgement);
+        leader.syncs += 1;
     }
 
     /// `REPLICAOF NO ONE`. The writes that are still on their way are lost.
     pub(crate) fn promote(&mut self, replica: ServerId) {
         self.replicate();
         self.detach(replica);
-        let own = &mut self.servers[replica].replication;
-        (own.former, own.id) = (Some((own.id, own.offset)), Rng.uuid().as_u128());
+
+        let replication = &mut self.servers[replica].replication;
+        replication.former = Some(FormerStream {
+            id: replication.id,
+            end_offset: replication.offset,
+        });
+        replication.id = Rng.uuid().as_u128();
     }
 
     /// Starts a new process for a stopped primary, from an old copy of its keys. As in Redis, its
     /// replication ids then look like those of a promoted replica.
     #[cfg(test)]
     pub(crate) fn start_from(&mut self, index: ServerId, snapshot: Store) {
-        let replication = std::mem::replace(
-            &mut self.servers[index].replication,
-            ReplicationState::new(),
-        );
+        let server = &mut self.servers[index];
+        let replication = std::mem::replace(&mut server.replication, ReplicationState::new());
         self.start(index);
-        (self.servers[index].store, self.servers[index].replication) = (snapshot, replication);
+
+        let server = &mut self.servers[index];
+        server.store = snapshot;
+        server.replication = replication;
         self.promote(index);
     }
 
     /// Delivers all writes to a replica now, as `FAILOVER` does before it promotes that replica.
     #[cfg(test)]
     pub(crate) fn catch_up(&mut self, replica: ServerId) {
-        let incoming = self.servers[replica].replication.incoming.iter_mut();
-        incoming.for_each(|write| write.arrives = Duration::ZERO);
+        for write in &mut self.servers[replica].replication.incoming {
+            write.arrives_at = Duration::ZERO;
+        }
         self.replicate();
     }
 
     /// `WAIT`, except that it does not wait: the replicas acknowledge what they have. Returns how
     /// many have everything.
     pub(super) fn prompt_replicas(&mut self, primary: ServerId) -> usize {
-        let replicas = self
-            .servers
-            .iter_mut()
-            .map(|server| &mut server.replication);
-        replicas
-            .filter(|it| it.primary == Some(primary))
-            .for_each(|it| it.next_acknowledgement = Duration::ZERO);
+        for server in &mut self.servers {
+            if server.replication.primary == Some(primary) {
+                server.replication.next_acknowledgement = Duration::ZERO;
+            }
+        }
         self.replicate();
-        let own = &self.servers[primary].replication;
-        own.replicas
-            .values()
-            .filter(|(offset, _)| *offset >= own.offset)
+
+        let leader = &self.servers[primary].replication;
+        let acknowledgements = leader.replicas.values();
+        acknowledgements
+            .filter(|last| last.offset >= leader.offset)
             .count()
     }
 
+    /// Ends a replica's link to its primary, if it has one. The writes on their way are lost.
     pub(super) fn detach(&mut self, replica: ServerId) {
-        let own = &mut self.servers[replica].replication;
-        own.incoming.clear();
-        if let Some(primary) = own.primary.take() {
+        let follower = &mut self.servers[replica].replication;
+        follower.incoming.clear();
+        if let Some(primary) = follower.primary.take() {
             self.servers[primary].replication.replicas.remove(&replica);
         }
     }
 
     /// Sends a write that `primary` has made at `millis` to its replicas.
     pub(super) fn propagate(&mut self, primary: ServerId, millis: i64, words: &[&str]) {
-        let own = &mut self.servers[primary].replication;
-        if !own.has_backlog {
+        let leader = &mut self.servers[primary].replication;
+        if !leader.has_backlog {
             return;
         }
-        own.offset += 1;
-        let (now, id) = (self.now(), self.servers[primary].replication.id);
-        let replicas = self
-            .servers
-            .iter_mut()
-            .map(|server| &mut server.replication);
-        for replica in replicas.filter(|it| it.primary == Some(primary) && it.id == id) {
-            let words = words.iter().map(|word| (*word).to_owned()).collect();
-            let arrives = now.saturating_add(replica.lag);
-            replica.incoming.push_back(Write {
-                arrives,
+        leader.offset += 1;
+        let stream = leader.id;
+
+        let now = self.now();
+        for server in &mut self.servers {
+            // A replica that follows an earlier stream of this server gets nothing until it syncs.
+            let follower = &mut server.replication;
+            if follower.primary != Some(primary) || follower.id != stream {
+                continue;
+            }
+
+            follower.incoming.push_back(Write {
+                arrives_at: now.saturating_add(follower.lag),
                 millis,
-                words,
+                words: words.iter().map(|&word| word.to_owned()).collect(),
             });
         }
     }
@@ -120,29 +144,47 @@ impl Fleet {
     /// Lets the replicas apply the writes that have reached them, and acknowledge those.
     pub(crate) fn replicate(&mut self) {
         let now = self.now();
-        for index in 0..self.servers.len() {
-            let server = &mut self.servers[index];
-            let own = &mut server.replication;
-            let Some(primary) = own
-                .primary
-                .filter(|_| server.condition == Condition::Running)
-            else {
-                continue;
+        for replica in 0..self.servers.len() {
+            if let Some(primary) = self.servers[replica].replication.primary
+                && self.is_running(replica)
+            {
+                self.servers[replica].apply_arrived_writes(now);
+                self.acknowledge_if_due(replica, primary, now);
+            }
+        }
+    }
+
+    /// Reports a replica's offset to its primary, once every [`ACKNOWLEDGE_EVERY`].
+    fn acknowledge_if_due(&mut self, replica: ServerId, primary: ServerId, now: Duration) {
+        let follower = &mut self.servers[replica].replication;
+        if now < follower.next_acknowledgement {
+            return;
+        }
+        follower.next_acknowledgement = now + ACKNOWLEDGE_EVERY;
+        let offset = follower.offset;
+
+        // A primary that has restarted or dropped this replica does not list it again.
+        let listed = &mut self.servers[primary].replication.replicas;
+        if let Some(last) = listed.get_mut(&replica) {
+            *last = Acknowledgement {
+                offset,
+                heard_at: now,
             };
-            while let Some(write) = own.incoming.front().filter(|write| write.arrives <= now) {
-                let words: Vec<&str> = write.words.iter().map(String::as_str).collect();
-                let _ = server.store.command(write.millis, &words);
-                own.offset += 1;
-                own.incoming.pop_front();
-            }
-            if own.next_acknowledgement <= now {
-                own.next_acknowledgement = now + ACKNOWLEDGE;
-                let offset = own.offset;
-                let listed = &mut self.servers[primary].replication.replicas;
-                listed
-                    .entry(index)
-                    .and_modify(|acknowledged| *acknowledged = (offset, now));
-            }
+        }
+    }
+}
+
+impl Server {
+    /// Applies the writes that have reached this replica by `now`, in order.
+    fn apply_arrived_writes(&mut self, now: Duration) {
+        while let Some(write) = self.replication.incoming.front()
+            && write.arrives_at <= now
+        {
+            let words: Vec<&str> = write.words.iter().map(String::as_str).collect();
+            let _ = self.store.command(write.millis, &words);
+
+            self.replication.offset += 1;
+            self.replication.incoming.pop_front();
         }
     }
 }

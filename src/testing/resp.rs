@@ -6,13 +6,18 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 /// A command's result, or the message of its error reply.
 pub(crate) type Response = Result<Value, String>;
 
+const LINE_END: &[u8] = b"\r\n";
+
 /// Reads the words of the next command; `None` at the end of the stream.
 pub(super) async fn read_command(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<String>> {
+    let word_count = read_length(stream).await?;
+
     let mut words = Vec::new();
-    for _ in 0..read_length(stream).await? {
+    for _ in 0..word_count {
         let length = read_length(stream).await?;
-        let mut word = vec![0; length + 2];
+        let mut word = vec![0; length + LINE_END.len()];
         stream.read_exact(&mut word).await.ok()?;
+
         word.truncate(length);
         words.push(String::from_utf8(word).ok()?);
     }
@@ -23,9 +28,12 @@ pub(super) async fn read_command(stream: &mut (impl AsyncBufRead + Unpin)) -> Op
 async fn read_length(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<usize> {
     let mut line = String::new();
     stream.read_line(&mut line).await.ok()?;
-    line.get(1..)?.trim_end().parse().ok()
+
+    let digits = line.get(1..)?.trim_end();
+    digits.parse().ok()
 }
 
+/// The bytes that a server sends for `reply`.
 pub(crate) fn encode(reply: &Response) -> Vec<u8> {
     let mut bytes = Vec::new();
     match reply {
@@ -35,6 +43,7 @@ pub(crate) fn encode(reply: &Response) -> Vec<u8> {
     bytes
 }
 
+/// Appends `value`. The types that no memory node sends are written as nil.
 fn write_value(bytes: &mut Vec<u8>, value: &Value) {
     match value {
         Value::Okay => write_line(bytes, b'+', "OK"),
@@ -42,16 +51,22 @@ fn write_value(bytes: &mut Vec<u8>, value: &Value) {
         Value::Int(number) => write_line(bytes, b':', number),
         Value::BulkString(text) => {
             write_line(bytes, b'$', text.len());
-            bytes.extend(text.iter().chain(b"\r\n"));
+            bytes.extend_from_slice(text);
+            bytes.extend_from_slice(LINE_END);
         }
         Value::Array(values) => {
             write_line(bytes, b'*', values.len());
-            values.iter().for_each(|value| write_value(bytes, value));
+            for value in values {
+                write_value(bytes, value);
+            }
         }
         Value::Push { kind, data } => {
+            // The kind is the push's first element.
             write_line(bytes, b'>', data.len() + 1);
             write_value(bytes, &bulk(kind));
-            data.iter().for_each(|value| write_value(bytes, value));
+            for value in data {
+                write_value(bytes, value);
+            }
         }
         _ => write_line(bytes, b'$', -1),
     }
@@ -59,7 +74,8 @@ fn write_value(bytes: &mut Vec<u8>, value: &Value) {
 
 fn write_line(bytes: &mut Vec<u8>, kind: u8, text: impl ToString) {
     bytes.push(kind);
-    bytes.extend(text.to_string().bytes().chain(*b"\r\n"));
+    bytes.extend_from_slice(text.to_string().as_bytes());
+    bytes.extend_from_slice(LINE_END);
 }
 
 pub(crate) fn bulk(text: impl ToString) -> Value {

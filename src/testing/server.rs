@@ -35,6 +35,7 @@ pub(crate) struct Fleet {
     pub(crate) servers: Vec<Server>,
 }
 
+/// One server. Its address and its clock outlast a restart, and its data does not.
 pub(crate) struct Server {
     pub(crate) mode: ServerMode,
     pub(crate) condition: Condition,
@@ -44,8 +45,9 @@ pub(crate) struct Server {
     pub(crate) view: Vec<Shard>,
     /// Whether this sentinel knows the others. After a reset, it has to meet them again.
     pub(crate) knows_peers: bool,
-    /// How far the clock has been stepped, in microseconds, and how fast it runs, in millionths.
+    /// How far the clock has been stepped, in microseconds.
     pub(crate) step: i64,
+    /// How much faster the clock runs than the network's, in millionths.
     pub(crate) drift: i64,
     /// The clock's reading when the server started, in seconds.
     pub(crate) started: u64,
@@ -59,6 +61,7 @@ pub(crate) struct Server {
     /// The server whose host name the sentinels and the cluster announce for this one.
     pub(crate) announced_as: ServerId,
     pub(crate) run_id: u128,
+    /// The scripts that have been loaded, by their hashes.
     pub(crate) scripts: BTreeMap<String, Script>,
 }
 
@@ -93,23 +96,39 @@ pub(crate) struct ReplicationState {
     pub(crate) primary: Option<ServerId>,
     /// How long a write takes to reach this replica.
     pub(crate) lag: Duration,
-    /// The replicas that this server lists, each with the offset and the time of its last
-    /// acknowledgement.
-    pub(crate) replicas: BTreeMap<ServerId, (u64, Duration)>,
+    /// The replicas that this server lists, each with its last acknowledgement.
+    pub(crate) replicas: BTreeMap<ServerId, Acknowledgement>,
     /// How often a replica has attached.
     pub(super) syncs: u64,
+    /// The id of the stream of writes.
     pub(super) id: u128,
+    /// How many writes of the stream this server has.
     pub(super) offset: u64,
-    /// The id of the previous stream, and the offset at which it ended.
-    pub(super) former: Option<(u128, u64)>,
+    /// The stream that this one continues, since a promotion.
+    pub(super) former: Option<FormerStream>,
+    /// Whether the server has had or been a replica. Only then does it count its writes.
     pub(super) has_backlog: bool,
     pub(super) incoming: VecDeque<Write>,
     pub(super) next_acknowledgement: Duration,
 }
 
+/// A replica's report to its primary.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Acknowledgement {
+    pub(super) offset: u64,
+    pub(super) heard_at: Duration,
+}
+
+/// A stream of writes that a promotion has ended.
+#[derive(Clone, Copy)]
+pub(super) struct FormerStream {
+    pub(super) id: u128,
+    pub(super) end_offset: u64,
+}
+
 /// A write on its way to a replica.
 pub(super) struct Write {
-    pub(super) arrives: Duration,
+    pub(super) arrives_at: Duration,
     /// The primary's clock. Expiries are replicated as absolute times.
     pub(super) millis: i64,
     pub(super) words: Vec<String>,
@@ -134,12 +153,17 @@ impl ReplicationState {
 }
 
 impl Server {
-    /// The server's clock at the network's time `now`.
+    /// The server's clock at the network's time `now`, in microseconds since 1970.
     pub(crate) fn micros(&self, now: Duration) -> u64 {
-        let elapsed = now.as_micros() as i128 * (1_000_000 + i128::from(self.drift)) / 1_000_000;
-        (i128::from(MEMORY_EPOCH_MILLIS) * 1000 + elapsed + i128::from(self.step)).max(0) as u64
+        let rate = 1_000_000 + i128::from(self.drift);
+        let elapsed = now.as_micros() as i128 * rate / 1_000_000;
+        let epoch = i128::from(MEMORY_EPOCH_MILLIS) * 1000;
+
+        let reading = epoch + elapsed + i128::from(self.step);
+        reading.max(0) as u64
     }
 
+    /// Like [`micros`](Self::micros), in milliseconds.
     pub(crate) fn millis(&self, now: Duration) -> i64 {
         (self.micros(now) / 1000) as i64
     }
@@ -157,6 +181,7 @@ impl Fleet {
 
     /// Starts another server.
     pub(crate) fn add(&mut self, mode: ServerMode) -> ServerId {
+        let index = self.servers.len();
         self.servers.push(Server {
             mode,
             condition: Condition::Stopped,
@@ -171,21 +196,27 @@ impl Fleet {
             refuses_writes: false,
             calls: 0,
             denied_to_scripts: None,
-            announced_as: self.servers.len(),
+            announced_as: index,
             run_id: 0,
             scripts: BTreeMap::new(),
         });
-        self.start(self.servers.len() - 1);
-        self.servers.len() - 1
+
+        self.start(index);
+        index
     }
 
     /// Starts a new process for a stopped server. It is empty, and is not a replica.
     pub(crate) fn start(&mut self, index: ServerId) {
         let now = self.now();
         let server = &mut self.servers[index];
-        (server.store, server.replication) = (Store::default(), ReplicationState::new());
-        (server.run_id, server.started) = (Rng.uuid().as_u128(), server.micros(now) / 1_000_000);
-        (server.condition, server.busy_until) = (Condition::Running, Duration::ZERO);
+
+        server.store = Store::default();
         server.scripts.clear();
+        server.replication = ReplicationState::new();
+
+        server.run_id = Rng.uuid().as_u128();
+        server.started = server.micros(now) / 1_000_000;
+        server.condition = Condition::Running;
+        server.busy_until = Duration::ZERO;
     }
 }

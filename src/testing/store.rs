@@ -56,112 +56,85 @@ static EMPTY: SortedSet = SortedSet {
 impl Store {
     /// Runs one command.
     pub(crate) fn command(&mut self, now: i64, words: &[&str]) -> Outcome {
-        Ok(match *words {
-            ["GET", key] => self.get(now, key)?.map_or(Value::Nil, bulk),
-            ["SET", key, value, ref options @ ..] => self.set(now, key, value, options)?,
-            ["DEL", key] => {
-                let existed = self.entry(now, key).is_some();
-                self.delete(key);
-                Value::Int(existed.into())
-            }
-            ["EXISTS", ref keys @ ..] => {
-                count(keys.iter().filter_map(|it| self.entry(now, it)).count())
-            }
-            ["GETRANGE", key, "0", last] => {
-                let text = self.get(now, key)?.unwrap_or_default().as_bytes();
-                Value::BulkString(
-                    text.iter()
-                        .take(integer(last)? as usize + 1)
-                        .copied()
-                        .collect(),
-                )
-            }
+        match *words {
+            // Any key.
+            ["DEL", key] => Ok(self.del(now, key)),
+            ["EXISTS", ref keys @ ..] => Ok(self.exists(now, keys)),
+            ["PTTL", key] => Ok(Value::Int(self.ttl(now, key))),
+            ["PEXPIRE", key, duration] => self.pexpire(now, key, integer(duration)?),
+            ["SCAN", _, "COUNT", _] => Ok(self.scan(now)),
             ["FLUSHALL"] => {
                 self.keys.clear();
-                Value::Okay
+                Ok(Value::Okay)
             }
-            ["PTTL", key] => Value::Int(self.ttl(now, key)),
-            ["PEXPIRE", key, duration] => {
-                let expires = now.checked_add(integer(duration)?).ok_or(BAD_EXPIRY)?;
-                let entry = self.keys.get_mut(key).filter(|entry| entry.is_alive(now));
-                Value::Int(
-                    entry
-                        .map(|entry| entry.expires = Some(expires))
-                        .is_some()
-                        .into(),
-                )
-            }
-            // One page covers all keys.
-            ["SCAN", _, "COUNT", _] => Value::Array(vec![
-                bulk("0"),
-                Value::Array(self.keys(now).map(bulk).collect()),
-            ]),
-            ["ZCARD", key] => count(self.members(now, key)?.len()),
+
+            // Strings.
+            ["GET", key] => Ok(self.get(now, key)?.map_or(Value::Nil, bulk)),
+            ["GETRANGE", key, "0", last] => self.getrange(now, key, last),
+            ["SET", key, value, ref options @ ..] => self.set(now, key, value, options),
+
+            // Reading sorted sets.
+            ["ZCARD", key] => Ok(count(self.members(now, key)?.len())),
             ["ZSCORE", key, member] => {
                 let score = self.sorted(now, key)?.scores.get(member);
-                score.map_or(Value::Nil, bulk)
+                Ok(score.map_or(Value::Nil, bulk))
             }
-            ["ZRANK", key, member] => self
-                .sorted(now, key)?
-                .rank(member)
-                .map_or(Value::Nil, count),
+            ["ZRANK", key, member] => {
+                let rank = self.sorted(now, key)?.rank(member);
+                Ok(rank.map_or(Value::Nil, count))
+            }
             ["ZRANGE", key, first, last, ref options @ ..] => {
                 let set = self.sorted(now, key)?;
-                list(
-                    &set.members[set.by_rank(integer(first)?, integer(last)?)],
-                    options,
-                )?
+                let range = set.by_rank(integer(first)?, integer(last)?);
+                list(&set.members[range], options)
             }
-            ["ZRANGEBYSCORE", key, min, max, "LIMIT", "0", most] => {
+            ["ZRANGEBYSCORE", key, min, max, "LIMIT", "0", limit] => {
                 let set = self.sorted(now, key)?;
-                let members = &set.members[set.by_score(score(min)?, score(max)?)];
-                let most = usize::try_from(integer(most)?).unwrap_or(usize::MAX);
-                list(&members[..most.min(members.len())], &[])?
+                let range = set.by_score(score(min)?, score(max)?);
+                let members = limited(&set.members[range], integer(limit)?);
+                list(members, &[])
             }
-            ["ZADD", key, new, member] => {
-                let new = score(new)?;
-                count(self.change_sorted(now, key, |set| set.insert(new, member).into())?)
+
+            // Changing sorted sets.
+            ["ZADD", key, new_score, member] => {
+                let new_score = score(new_score)?;
+                self.change_sorted(now, key, |set| set.insert(new_score, member).into())
             }
-            ["ZADD", key, "XX", _, member] if self.sorted(now, key)?.rank(member).is_none() => {
-                count(0)
+            ["ZADD", key, "XX", _, member] => match self.sorted(now, key)?.rank(member) {
+                None => Ok(count(0)),
+                Some(_) => Err(UNSUPPORTED),
+            },
+            ["ZREM", key, ref members @ ..] => {
+                self.change_sorted(now, key, |set| set.remove_all(members))
             }
-            ["ZREM", key, ref members @ ..] => count(self.change_sorted(now, key, |set| {
-                members.iter().filter(|member| set.remove(member)).count()
-            })?),
             ["ZREMRANGEBYSCORE", key, min, max] => {
-                let (min, max) = (score(min)?, score(max)?);
-                count(self.change_sorted(now, key, |set| {
-                    let removed = set.members.drain(set.by_score(min, max));
-                    removed
-                        .filter_map(|(_, member)| set.scores.remove(&member))
-                        .count()
-                })?)
+                let min = score(min)?;
+                let max = score(max)?;
+                self.change_sorted(now, key, |set| set.remove_by_score(min, max))
             }
-            _ => return Err(UNSUPPORTED),
-        })
+
+            _ => Err(UNSUPPORTED),
+        }
     }
 
     /// Whether a command may change keys.
     pub(crate) fn is_write(words: &[&str]) -> bool {
         matches!(
-            words,
-            [
-                "SET" | "DEL" | "FLUSHALL" | "PEXPIRE" | "ZADD" | "ZREM" | "ZREMRANGEBYSCORE",
-                ..
-            ]
+            words.first().copied(),
+            Some("SET" | "DEL" | "FLUSHALL" | "PEXPIRE" | "ZADD" | "ZREM" | "ZREMRANGEBYSCORE")
         )
     }
 
     /// Moves some keys to another store, as a cluster does with those of a hash slot.
     #[cfg(test)]
     pub(crate) fn take(&mut self, is_moved: impl Fn(&str) -> bool) -> Self {
-        let (moved, kept) = std::mem::take(&mut self.keys)
-            .into_iter()
-            .partition(|(key, _)| is_moved(key));
+        let all = std::mem::take(&mut self.keys);
+        let (moved, kept) = all.into_iter().partition(|(key, _)| is_moved(key));
         self.keys = kept;
         Self { keys: moved }
     }
 
+    /// Copies all keys of `other` into this store.
     #[cfg(test)]
     pub(crate) fn merge(&mut self, other: &Self) {
         self.keys.extend(other.keys.clone());
@@ -191,9 +164,10 @@ impl Store {
 
     /// `PTTL key`: -2 if there is no such key, and -1 if it has no expiry.
     pub(crate) fn ttl(&self, now: i64, key: &str) -> i64 {
-        self.entry(now, key).map_or(-2, |entry| {
-            entry.expires.map_or(-1, |expires| expires - now)
-        })
+        let Some(entry) = self.entry(now, key) else {
+            return -2;
+        };
+        entry.expires.map_or(-1, |expires| expires - now)
     }
 
     /// The members of a sorted set, in order.
@@ -201,10 +175,50 @@ impl Store {
         Ok(&self.sorted(now, key)?.members)
     }
 
+    /// The key, unless it is missing or has expired.
     fn entry(&self, now: i64, key: &str) -> Option<&StoredKey> {
         self.keys.get(key).filter(|entry| entry.is_alive(now))
     }
 
+    /// The reply to `DEL key`, which does not count a key that has expired.
+    fn del(&mut self, now: i64, key: &str) -> Value {
+        let existed = self.entry(now, key).is_some();
+        self.delete(key);
+        Value::Int(existed.into())
+    }
+
+    /// `EXISTS keys…`.
+    fn exists(&self, now: i64, keys: &[&str]) -> Value {
+        let existing = keys.iter().filter_map(|key| self.entry(now, key));
+        count(existing.count())
+    }
+
+    /// `PEXPIRE key duration`. Replies 1 if the key exists, and 0 otherwise.
+    fn pexpire(&mut self, now: i64, key: &str, duration: i64) -> Outcome {
+        let expires = now.checked_add(duration).ok_or(BAD_EXPIRY)?;
+        match self.keys.get_mut(key) {
+            Some(entry) if entry.is_alive(now) => {
+                entry.expires = Some(expires);
+                Ok(count(1))
+            }
+            _ => Ok(count(0)),
+        }
+    }
+
+    /// `SCAN`. One page covers all keys, so the next cursor is always 0.
+    fn scan(&self, now: i64) -> Value {
+        let keys = self.keys(now).map(bulk).collect();
+        Value::Array(vec![bulk("0"), Value::Array(keys)])
+    }
+
+    /// `GETRANGE key 0 last`: the bytes up to and including the index `last`.
+    fn getrange(&self, now: i64, key: &str, last: &str) -> Outcome {
+        let text = self.get(now, key)?.unwrap_or_default();
+        let length = integer(last)? as usize + 1;
+        Ok(Value::BulkString(text.bytes().take(length).collect()))
+    }
+
+    /// `SET key value [NX | XX] [PX duration | PXAT time | KEEPTTL]`.
     fn set(&mut self, now: i64, key: &str, value: &str, options: &[&str]) -> Outcome {
         let old = self.entry(now, key);
         let (is_allowed, expiry) = match options {
@@ -212,28 +226,25 @@ impl Store {
             ["XX", expiry @ ..] => (old.is_some(), expiry),
             expiry => (true, expiry),
         };
-        let positive = |text| integer(text).ok().filter(|number| *number > 0);
+
+        // As in Redis, a bad expiry is an error even if the condition fails.
         let expires = match *expiry {
             [] => None,
             ["KEEPTTL"] => old.and_then(|old| old.expires),
-            ["PX", duration] => Some(
-                positive(duration)
-                    .and_then(|it| it.checked_add(now))
-                    .ok_or(BAD_EXPIRY)?,
-            ),
-            ["PXAT", at] => Some(positive(at).ok_or(BAD_EXPIRY)?),
+            ["PX", duration] => {
+                let duration = positive_millis(duration)?;
+                Some(now.checked_add(duration).ok_or(BAD_EXPIRY)?)
+            }
+            ["PXAT", time] => Some(positive_millis(time)?),
             _ => return Err(UNSUPPORTED),
         };
         if !is_allowed {
             return Ok(Value::Nil);
         }
-        self.keys.insert(
-            key.to_owned(),
-            StoredKey {
-                data: Data::Text(value.to_owned()),
-                expires,
-            },
-        );
+
+        let data = Data::Text(value.to_owned());
+        self.keys
+            .insert(key.to_owned(), StoredKey { data, expires });
         Ok(Value::Okay)
     }
 
@@ -246,32 +257,34 @@ impl Store {
         }
     }
 
-    /// Changes the sorted set `key`. As in Redis, a set exists only while it has members.
+    /// Applies `change` to the sorted set `key`, and replies with the count that it returns. A
+    /// missing key starts as an empty set without an expiry.
     fn change_sorted(
         &mut self,
         now: i64,
         key: &str,
         change: impl FnOnce(&mut SortedSet) -> usize,
-    ) -> Outcome<usize> {
+    ) -> Outcome {
+        // Check the type first, so that a string is not removed below.
         self.sorted(now, key)?;
-        let (mut set, expires) = match self.keys.remove(key).filter(|entry| entry.is_alive(now)) {
-            Some(StoredKey {
-                data: Data::Sorted(set),
-                expires,
-            }) => (set, expires),
-            _ => (SortedSet::default(), None),
+
+        let old = self.keys.remove(key).filter(|entry| entry.is_alive(now));
+        let expires = old.as_ref().and_then(|entry| entry.expires);
+        let mut set = match old.map(|entry| entry.data) {
+            Some(Data::Sorted(set)) => set,
+            _ => SortedSet::default(),
         };
+
         let changed = change(&mut set);
+        debug_assert_eq!(set.members.len(), set.scores.len());
+
+        // As in Redis, a set exists only while it has members.
         if !set.members.is_empty() {
-            self.keys.insert(
-                key.to_owned(),
-                StoredKey {
-                    data: Data::Sorted(set),
-                    expires,
-                },
-            );
+            let data = Data::Sorted(set);
+            self.keys
+                .insert(key.to_owned(), StoredKey { data, expires });
         }
-        Ok(changed)
+        Ok(count(changed))
     }
 }
 
@@ -283,27 +296,28 @@ impl StoredKey {
 
 impl SortedSet {
     fn rank(&self, member: &str) -> Option<usize> {
-        self.scores
-            .get(member)
-            .map(|score| self.index(*score, member))
+        let score = *self.scores.get(member)?;
+        Some(self.index(score, member))
     }
 
     /// Where a member with this score is, or would be.
     fn index(&self, score: i64, member: &str) -> usize {
         self.members
-            .partition_point(|(other, name)| (*other, &**name) < (score, member))
+            .partition_point(|(other_score, other)| (*other_score, &**other) < (score, member))
     }
 
     /// Adds a member or changes its score. Returns whether the member is new.
     fn insert(&mut self, score: i64, member: &str) -> bool {
         let is_new = !self.remove(member);
-        let (index, member) = (self.index(score, member), Arc::<str>::from(member));
+
+        let index = self.index(score, member);
+        let member = Arc::<str>::from(member);
         self.scores.insert(member.clone(), score);
         self.members.insert(index, (score, member));
         is_new
     }
 
-    /// Returns whether the member was there.
+    /// Removes a member. Returns whether it was there.
     fn remove(&mut self, member: &str) -> bool {
         let Some(rank) = self.rank(member) else {
             return false;
@@ -313,34 +327,76 @@ impl SortedSet {
         true
     }
 
+    /// Removes `members`. Returns how many of them were there.
+    fn remove_all(&mut self, members: &[&str]) -> usize {
+        let size_before = self.members.len();
+        for member in members {
+            self.remove(member);
+        }
+        size_before - self.members.len()
+    }
+
+    /// Removes the members with a score from `min` to `max`. Returns their number.
+    fn remove_by_score(&mut self, min: i64, max: i64) -> usize {
+        let range = self.by_score(min, max);
+        for (_, member) in self.members.drain(range.clone()) {
+            self.scores.remove(&member);
+        }
+        range.len()
+    }
+
     /// The indices from rank `first` to rank `last`. Negative ranks count from the end.
     fn by_rank(&self, first: i64, last: i64) -> Range<usize> {
         let length = self.members.len() as i64;
         let from_start = |rank| if rank < 0 { rank + length } else { rank };
+
         let end = from_start(last).saturating_add(1).clamp(0, length);
-        from_start(first).clamp(0, end) as usize..end as usize
+        let start = from_start(first).clamp(0, end);
+        start as usize..end as usize
     }
 
     /// The indices of the scores from `min` to `max`.
     fn by_score(&self, min: i64, max: i64) -> Range<usize> {
         let end = self.members.partition_point(|(score, _)| *score <= max);
-        self.members[..end].partition_point(|(score, _)| *score < min)..end
+        let start = self.members[..end].partition_point(|(score, _)| *score < min);
+        start..end
     }
 }
 
+/// The first `limit` of `members`. As in Redis, a negative limit selects all.
+fn limited(members: &[Member], limit: i64) -> &[Member] {
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    members.get(..limit).unwrap_or(members)
+}
+
+/// The reply that lists `members`. With the option `WITHSCORES`, each is followed by its score.
 fn list(members: &[Member], options: &[&str]) -> Outcome {
-    let members = members.iter();
-    Ok(Value::Array(match options {
-        [] => members.map(|(_, member)| bulk(member)).collect(),
-        ["WITHSCORES"] => members
-            .flat_map(|(score, member)| [bulk(member), bulk(score)])
-            .collect(),
+    let with_scores = match options {
+        [] => false,
+        ["WITHSCORES"] => true,
         _ => return Err(UNSUPPORTED),
-    }))
+    };
+
+    let mut values = Vec::new();
+    for (score, member) in members {
+        values.push(bulk(member));
+        if with_scores {
+            values.push(bulk(score));
+        }
+    }
+    Ok(Value::Array(values))
 }
 
 fn integer(text: &str) -> Outcome<i64> {
     text.parse().map_err(|_| NOT_AN_INTEGER)
+}
+
+/// Parses the argument of `PX` or `PXAT`.
+fn positive_millis(text: &str) -> Outcome<i64> {
+    match text.parse() {
+        Ok(millis) if millis > 0 => Ok(millis),
+        _ => Err(BAD_EXPIRY),
+    }
 }
 
 fn score(text: &str) -> Outcome<i64> {
