@@ -13,9 +13,12 @@ use crate::failure::Failure;
 /// library's default.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a client may take to leave. It follows a failover that is under way, which would
-/// otherwise wait for it.
+/// How long a client may take to shut down. During a failover it first checks in with the new
+/// primary, which would otherwise wait for it.
 pub(crate) const SHUTDOWN_LIMIT: Duration = Duration::from_secs(25);
+
+#[cfg(unix)]
+const DEFAULT_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,14 +82,36 @@ pub(crate) struct NodeArgs {
     )]
     partitions: usize,
     /// The `restart_grace` that the lock's clients use
-    #[arg(long, value_name = "DURATION", env = "LOCK_RESTART_GRACE", global = true, value_parser = duration, default_value = "30s")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        env = "LOCK_RESTART_GRACE",
+        global = true,
+        value_parser = duration,
+        default_value = "30s"
+    )]
     pub(crate) restart_grace: Duration,
     /// The `wait_after_cold_start` that the lock's clients use (default: true, unless all nodes are
     /// local)
-    #[arg(long, value_name = "BOOL", env = "LOCK_WAIT_AFTER_COLD_START", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        env = "LOCK_WAIT_AFTER_COLD_START",
+        global = true,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     wait_after_cold_start: Option<bool>,
     /// The `address_lag` that the lock's clients use
-    #[arg(long, value_name = "DURATION", env = "LOCK_ADDRESS_LAG", global = true, value_parser = duration, default_value = "5s")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        env = "LOCK_ADDRESS_LAG",
+        global = true,
+        value_parser = duration,
+        default_value = "5s"
+    )]
     address_lag: Duration,
     /// The `clock_drift_factor` that the lock's clients use
     #[arg(
@@ -98,7 +123,14 @@ pub(crate) struct NodeArgs {
     )]
     clock_drift_factor: f64,
     /// How long a node has to reply
-    #[arg(long, value_name = "DURATION", env = "LOCK_NODE_TIMEOUT", global = true, value_parser = duration, default_value = "500ms")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        env = "LOCK_NODE_TIMEOUT",
+        global = true,
+        value_parser = duration,
+        default_value = "500ms"
+    )]
     pub(crate) node_timeout: Duration,
     /// The username for the password in LOCK_PASSWORD. That password applies to all nodes.
     /// Sentinels get only the `sentinel_password` of their URL
@@ -191,7 +223,11 @@ pub(crate) struct Revoke {
     pub(crate) now: bool,
     /// The holder to revoke: its id, the start of its id, or its client name (default: the only
     /// holder)
-    #[arg(long, value_name = "HOLDER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(
+        long,
+        value_name = "HOLDER",
+        value_parser = clap::builder::NonEmptyStringValueParser::new()
+    )]
     pub(crate) holder: Option<String>,
     /// Print a JSON object
     #[arg(long)]
@@ -203,7 +239,8 @@ pub(crate) struct Revoke {
 /// Checks that the nodes can be reached, and how quickly. Checks their versions, permissions,
 /// eviction, clocks and replication, and tells what a failover would cost. Finds a server that is
 /// listed under two names, connected clients whose nodes or settings disagree, and keys of the
-/// wrong type. Shows the longest waits, and says what it has not checked. It changes no key, except with --exercise.
+/// wrong type. Shows the longest waits, and says what it has not checked. It changes no key, except
+/// with --exercise.
 ///
 /// Pass the nodes, the user and the settings that the clients use. The checks of clients and keys
 /// also need permission for CLIENT LIST, SCAN and TYPE; a note says so if that is missing.
@@ -294,7 +331,13 @@ pub(crate) struct RunArgs {
     pub(crate) quiet: bool,
     /// Keep the lock taken for this long after the command's start, even if it ends sooner. The
     /// tool does not wait for that
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = duration,
+        default_value = "0",
+        hide_default_value = true
+    )]
     pub(crate) min_hold: Duration,
     /// End the command after this long: TERM, and KILL a quarter of the ttl later
     #[arg(long, value_name = "DURATION", value_parser = duration)]
@@ -330,9 +373,8 @@ impl RunArgs {
         if self.permits.is_some() && self.names.len() > 1 {
             return Err(Failure::usage("--permits needs exactly one name"));
         }
-        if self
-            .max_hold
-            .is_some_and(|most| most.is_zero() || most < self.min_hold)
+        if let Some(max_hold) = self.max_hold
+            && (max_hold.is_zero() || max_hold < self.min_hold)
         {
             return Err(Failure::usage(
                 "--max-hold must be above zero, and at least --min-hold",
@@ -346,28 +388,30 @@ impl RunArgs {
         Ok(())
     }
 
-    /// The default leaves a quarter of `min_hold` for the difference between the hosts' clocks.
+    /// How long `--no-wait` waits for the servers.
     pub(crate) fn server_timeout(&self) -> Duration {
-        let most = if self.min_hold.is_zero() {
-            Duration::MAX
-        } else {
-            self.min_hold / 4 * 3
-        };
-        self.server_timeout
-            .unwrap_or(Duration::from_secs(60).min(most))
+        if let Some(timeout) = self.server_timeout {
+            return timeout;
+        }
+        if self.min_hold.is_zero() {
+            return DEFAULT_SERVER_TIMEOUT;
+        }
+
+        // Leave a quarter of `min_hold` for the difference between the hosts' clocks.
+        DEFAULT_SERVER_TIMEOUT.min(self.min_hold / 4 * 3)
     }
 
-    /// The program and its arguments; never empty.
+    /// The program and its arguments. This is not empty if [`validate`](Self::validate) passes.
     pub(crate) fn words(&self) -> Vec<OsString> {
         let Some(script) = &self.script else {
             return self.words.clone();
         };
-        let shell = env::var_os("SHELL").filter(|shell| !shell.is_empty());
-        vec![
-            shell.unwrap_or("/bin/sh".into()),
-            "-c".into(),
-            script.clone(),
-        ]
+
+        let shell = match env::var_os("SHELL") {
+            Some(shell) if !shell.is_empty() => shell,
+            _ => "/bin/sh".into(),
+        };
+        vec![shell, "-c".into(), script.clone()]
     }
 }
 
@@ -381,17 +425,10 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl NodeArgs {
+    /// A builder with the nodes, the settings and the login from the options and the environment.
     pub(crate) fn builder(&self) -> Result<Builder, Failure> {
-        let nodes = self
-            .nodes
-            .clone()
-            .or(env::var("REDIS_URLS").ok())
-            .unwrap_or_default();
-        let urls = nodes.trim_matches(|it: char| it == ',' || it.is_whitespace());
-        if urls.is_empty() {
-            let missing = "no nodes: set LOCK_NODES or REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
-            return Err(Failure::usage(missing));
-        }
+        let urls = self.urls()?;
+
         let mut builder = FifoRedlock::builder()
             .key_prefix(&self.key_prefix)
             .partitions(self.partitions)
@@ -403,46 +440,85 @@ impl NodeArgs {
         if let Some(wait_after_cold_start) = self.wait_after_cold_start {
             builder = builder.wait_after_cold_start(wait_after_cold_start);
         }
+
         #[cfg(feature = "tls")]
         {
-            let read = |file: &std::path::Path| {
-                let unreadable = |error| Failure::usage(format!("{}: {error}", file.display()));
-                std::fs::read(file).map_err(unreadable)
-            };
-            if let Some(file) = &self.cacert {
-                builder = builder.tls_ca_pem(read(file)?);
-            }
-            match (&self.cert, &self.key) {
-                (Some(cert), Some(key)) => {
-                    let identity = (read(cert)?, read(key)?);
-                    builder = builder.tls_client_pem(move || identity.clone());
-                }
-                (None, None) => {}
-                _ => return Err(Failure::usage("--cert and --key must be used together")),
-            }
+            builder = self.with_certificates(builder)?;
         }
-        // As in the service, LOCK_PASSWORD replaces the URLs' passwords. As in redis-cli,
-        // REDISCLI_AUTH does not.
-        let fallback = env::var("REDISCLI_AUTH")
-            .ok()
-            .filter(|_| !urls.split("://").any(has_password));
-        if let Some(password) = env::var("LOCK_PASSWORD")
-            .ok()
-            .or(fallback)
-            .filter(|it| !it.is_empty())
-        {
-            let login = match self.user.as_str() {
-                "" => Credentials::from_password(password),
-                user => Credentials::new(user, password),
-            };
-            builder = builder.credentials(move |_node| login.clone());
-        } else if !self.user.is_empty() && !urls.split("://").any(has_password) {
+        if let Some(credentials) = self.credentials(&urls)? {
+            builder = builder.credentials(move |_node| credentials.clone());
+        }
+
+        Ok(builder.nodes([urls.as_str()]))
+    }
+
+    /// The URLs of all nodes, as one list that is not empty.
+    fn urls(&self) -> Result<String, Failure> {
+        let list = match &self.nodes {
+            Some(list) => list.clone(),
+            None => env::var("REDIS_URLS").unwrap_or_default(),
+        };
+
+        let urls = list.trim_matches(|letter: char| letter == ',' || letter.is_whitespace());
+        if urls.is_empty() {
             return Err(Failure::usage(
-                "--user needs a password in LOCK_PASSWORD or REDISCLI_AUTH",
+                "no nodes: set LOCK_NODES or REDIS_URLS, or pass --nodes \
+                 redis://a,redis://b,redis://c",
             ));
         }
-        Ok(builder.nodes([urls]))
+        Ok(urls.to_owned())
     }
+
+    /// Adds the files of `--cacert`, `--cert` and `--key` to `builder`.
+    #[cfg(feature = "tls")]
+    fn with_certificates(&self, mut builder: Builder) -> Result<Builder, Failure> {
+        if let Some(file) = &self.cacert {
+            builder = builder.tls_ca_pem(read_file(file)?);
+        }
+
+        match (&self.cert, &self.key) {
+            (Some(cert_file), Some(key_file)) => {
+                let cert = read_file(cert_file)?;
+                let key = read_file(key_file)?;
+                Ok(builder.tls_client_pem(move || (cert.clone(), key.clone())))
+            }
+            (None, None) => Ok(builder),
+            _ => Err(Failure::usage("--cert and --key must be used together")),
+        }
+    }
+
+    /// The login from the environment; `None` if the `urls` are to be used as they are.
+    fn credentials(&self, urls: &str) -> Result<Option<Credentials>, Failure> {
+        let urls_have_password = urls.split("://").any(has_password);
+
+        // As in the service, LOCK_PASSWORD replaces the URLs' passwords. As in redis-cli,
+        // REDISCLI_AUTH does not.
+        let mut password = env::var("LOCK_PASSWORD").ok();
+        if password.is_none() && !urls_have_password {
+            password = env::var("REDISCLI_AUTH").ok();
+        }
+
+        let Some(password) = password.filter(|password| !password.is_empty()) else {
+            if !self.user.is_empty() && !urls_have_password {
+                return Err(Failure::usage(
+                    "--user needs a password in LOCK_PASSWORD or REDISCLI_AUTH",
+                ));
+            }
+            return Ok(None);
+        };
+
+        let credentials = match self.user.as_str() {
+            "" => Credentials::from_password(password),
+            user => Credentials::new(user, password),
+        };
+        Ok(Some(credentials))
+    }
+}
+
+/// Reads a file that an option names. Failing to do so is a usage error.
+#[cfg(feature = "tls")]
+fn read_file(file: &std::path::Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))
 }
 
 /// Whether the `rest` of a URL, after its scheme, has a password for the servers with the data.

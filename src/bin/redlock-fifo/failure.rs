@@ -7,11 +7,15 @@ use redlock_fifo::{BuildError, Error, ErrorKind};
 /// The exit code for a lock that is unused, a lease that was not revoked, or a deployment with a
 /// problem.
 pub(crate) const NOTHING: u8 = 1;
+/// The exit code for wrong options or arguments.
 const USAGE: u8 = 2;
+/// The exit code if too few nodes have replied.
 pub(crate) const UNAVAILABLE: u8 = 69;
+/// The exit code of `run` if the lease was lost, or could not be renewed.
 #[cfg(unix)]
 pub(crate) const LOST: u8 = 70;
 
+/// Why the tool exits early: the exit code, and the message for stderr if there is one.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) code: u8,
@@ -43,13 +47,11 @@ impl From<BuildError> for Failure {
         match &error {
             // The library's message ends with advice for programmers.
             BuildError::Unreachable { failures, .. } => {
-                let causes = failures
-                    .iter()
-                    .map(|failure| format!("; {}: {failure}", failure.node()));
-                Self::new(
-                    UNAVAILABLE,
-                    format!("cannot reach Redis{}", String::from_iter(causes)),
-                )
+                let mut message = "cannot reach Redis".to_owned();
+                for failure in failures {
+                    message += &format!("; {}: {failure}", failure.node());
+                }
+                Self::new(UNAVAILABLE, message)
             }
             BuildError::WrongServer(_) => Self::new(UNAVAILABLE, error.to_string()),
             _ => Self::usage(error.to_string()),
@@ -59,10 +61,9 @@ impl From<BuildError> for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let code = if matches!(error.kind(), ErrorKind::InvalidArgument(_)) {
-            USAGE
-        } else {
-            UNAVAILABLE
+        let code = match error.kind() {
+            ErrorKind::InvalidArgument(_) => USAGE,
+            _ => UNAVAILABLE,
         };
         Self::new(code, error.to_string())
     }

@@ -2,7 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use redlock_fifo::admin::{self, Inspection, Mode};
+use redlock_fifo::{
+    NodeError,
+    admin::{Inspection, Mode, RequestInfo},
+};
 use serde::Serialize;
 
 /// Serializes `value`, with a trailing newline.
@@ -59,58 +62,86 @@ pub(crate) struct Revoked<'a> {
 }
 
 impl LockJson {
-    pub(crate) fn new(name: &str, seen: &Inspection) -> Self {
+    pub(crate) fn new(name: &str, inspection: &Inspection) -> Self {
         Self {
             name: name.into(),
-            holders: requests(seen.holders()),
-            waiting: seen.queue_length(),
+            holders: requests(inspection.holders()),
+            waiting: inspection.queue_length(),
         }
     }
 }
 
 impl Shown {
-    pub(crate) fn new(name: &str, seen: &Inspection) -> Self {
-        let nodes = seen.nodes().map(|(node, view)| NodeJson {
-            node: node.into(),
-            error: view.err().map(ToString::to_string),
-            holders: requests(view.map_or(&[], Inspection::holders)),
-            waiting: view.map_or(0, Inspection::queue_length),
-        });
+    pub(crate) fn new(name: &str, inspection: &Inspection) -> Self {
+        let nodes = inspection
+            .nodes()
+            .map(|(node, view)| NodeJson::new(node, view));
         Self {
-            lock: LockJson::new(name, seen),
-            waiters: requests(seen.waiters()),
+            lock: LockJson::new(name, inspection),
+            waiters: requests(inspection.waiters()),
             nodes: nodes.collect(),
         }
     }
 }
 
-fn requests(requests: &[admin::RequestInfo]) -> Vec<RequestJson> {
-    let request = |request: &admin::RequestInfo| {
-        let (mode, permits) = match request.mode() {
-            Mode::Shared => ("shared", None),
-            Mode::Permits { count, total, .. } => ("permits", Some((count, total))),
-            _ => ("exclusive", None),
-        };
-        RequestJson {
+impl NodeJson {
+    /// One node's own view. A node that has failed has the same fields, with no holder or waiter.
+    fn new(node: &str, view: Result<&Inspection, &NodeError>) -> Self {
+        match view {
+            Ok(view) => Self {
+                node: node.into(),
+                error: None,
+                holders: requests(view.holders()),
+                waiting: view.queue_length(),
+            },
+            Err(error) => Self {
+                node: node.into(),
+                error: Some(error.to_string()),
+                holders: Vec::new(),
+                waiting: 0,
+            },
+        }
+    }
+}
+
+impl RequestJson {
+    /// A holder or a waiter. The numbers of permits are null unless it uses a semaphore.
+    fn new(request: &RequestInfo) -> Self {
+        let mut json = Self {
             id: request.id().into(),
             client: request.client_name().map(Into::into),
             label: request.label().map(Into::into),
-            mode,
-            permits: permits.map(|(count, _)| count),
-            total_permits: permits.map(|(_, total)| total),
+            mode: "exclusive",
+            permits: None,
+            total_permits: None,
             revoked: request.is_revoked(),
-            asked_unix_ms: unix_ms(request.requested_at()),
+            asked_unix_ms: request.requested_at().and_then(unix_millis),
             ttl_ms: millis(request.remaining()),
             min_hold_ms: millis(request.min_hold()),
+        };
+
+        match request.mode() {
+            Mode::Shared => json.mode = "shared",
+            Mode::Permits { count, total, .. } => {
+                json.mode = "permits";
+                json.permits = Some(count);
+                json.total_permits = Some(total);
+            }
+            _ => {}
         }
-    };
-    requests.iter().map(request).collect()
+        json
+    }
+}
+
+fn requests(requests: &[RequestInfo]) -> Vec<RequestJson> {
+    requests.iter().map(RequestJson::new).collect()
 }
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn unix_ms(time: Option<SystemTime>) -> Option<u64> {
-    Some(millis(time?.duration_since(SystemTime::UNIX_EPOCH).ok()?))
+fn unix_millis(time: SystemTime) -> Option<u64> {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+    Some(millis(since_epoch))
 }

@@ -23,8 +23,9 @@ mod top;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
+use redlock_fifo::{admin::Admin, unstable};
 
-use args::{Action, Args};
+use args::{Action, Args, NodeArgs};
 use failure::Failure;
 
 // The worker renews leases while the main thread is blocked on a terminal or a pipe.
@@ -42,32 +43,43 @@ async fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Returns the exit code.
+/// Runs the subcommand, and returns the exit code.
 async fn carry_out(args: Args) -> Result<u8, Failure> {
     let nodes = &args.nodes;
-    let admin = async || {
-        doctor::warn_of_disagreement(nodes).await;
-        Ok::<_, Failure>(redlock_fifo::unstable::observe(nodes.builder()?).await?)
-    };
     match args.command {
+        // `run` starts this program a second time, with `--wrapper`, to hold the lock.
         #[cfg(unix)]
         Action::Run(run) => match args.wrapper {
             None => run::wrapper::wrap().await,
             Some(wrapper) => run::holder::hold(wrapper, nodes, &run).await,
         },
-        Action::List { json } => list::list(&admin().await?, json).await,
-        Action::Show { name, json } => show::show(&admin().await?, &name, json).await,
-        Action::Top { names, once } => top::top(&admin().await?, names, once).await,
-        Action::Revoke(revoke) => revoke::revoke(&admin().await?, revoke).await,
+        Action::List { json } => list::list(&connect(nodes).await?, json).await,
+        Action::Show { name, json } => show::show(&connect(nodes).await?, &name, json).await,
+        Action::Top { names, once } => top::top(&connect(nodes).await?, names, once).await,
+        Action::Revoke(revoke) => revoke::revoke(&connect(nodes).await?, revoke).await,
         Action::Doctor(doctor) => doctor::doctor(nodes, doctor).await,
-        Action::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Args::command(), "redlock-fifo", &mut script);
-            // For bash, clap_complete 4.6 spells a name with a hyphen in two ways, and then
-            // completes no options.
-            let script = String::from_utf8_lossy(&script);
-            text::print(&script.replace("redlock__subcmd__fifo", "redlock__fifo"))?;
-            Ok(0)
-        }
+        Action::Completions { shell } => print_completions(shell),
     }
+}
+
+/// Connects a client that takes no locks, after a warning if the other clients' settings differ.
+async fn connect(nodes: &NodeArgs) -> Result<Admin, Failure> {
+    doctor::warn_of_disagreement(nodes).await;
+
+    let builder = nodes.builder()?;
+    Ok(unstable::observe(builder).await?)
+}
+
+/// Prints the completion script for `shell`, and returns the exit code.
+fn print_completions(shell: clap_complete::Shell) -> Result<u8, Failure> {
+    let mut generated = Vec::new();
+    clap_complete::generate(shell, &mut Args::command(), "redlock-fifo", &mut generated);
+
+    // For bash, clap_complete 4.6 spells a name with a hyphen in two ways, and then completes no
+    // options.
+    let generated = String::from_utf8_lossy(&generated);
+    let script = generated.replace("redlock__subcmd__fifo", "redlock__fifo");
+
+    text::print(&script)?;
+    Ok(0)
 }

@@ -1,90 +1,134 @@
 //! `revoke`: ends a lease from outside.
 
+use std::io;
+
 use redlock_fifo::admin::{Admin, Handoff, RequestInfo};
 
 use crate::{
     args,
     failure::{Failure, NOTHING},
     json::{self, Revoked},
-    text::{describe, detailed, plain, print},
+    text::{Ids, describe, detailed, plain, print},
 };
 
-const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the lock when the ttl expires.";
-const NOW: &str = "The first waiter gets the lock at its next poll. If the old holder is alive, it keeps working until its next renewal fails.";
+const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the \
+                         lock when the ttl expires.";
+const NOW: &str = "The first waiter gets the lock at its next poll. If the old holder is alive, it \
+                   keeps working until its next renewal fails.";
 
+/// Ends the lease of the holder that `args` names, and returns the exit code.
 pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Failure> {
-    let (name, seen) = (&args.name, admin.inspect(&args.name).await?);
-    let (handoff, then) = if args.now {
-        (Handoff::Now, NOW)
-    } else {
-        (Handoff::AfterTtl, AFTER_TTL)
-    };
-    let target = target(&args, seen.holders());
-    let is_kept = |it: &&RequestInfo| target == Ok(it.id()) && !it.min_hold().is_zero();
-    let then = match seen.holders().iter().find(is_kept).filter(|_| !args.now) {
-        Some(holder) => format!(
-            "The lock stays taken for {:.0?}, the rest of its min_hold. With --now it is free at once, and the job may run again.",
-            holder.remaining()
-        ),
-        None => then.to_owned(),
-    };
-    let revoked = match target {
-        Ok(id) => admin.revoke(name, id, handoff).await?,
-        Err(_) => false,
-    };
-    if args.json {
-        print(&json::text(&Revoked {
-            name,
-            holder_id: target.as_deref().ok(),
-            revoked,
-        }))?;
-    }
-    let why = match target {
-        Ok(_) if revoked && args.json => return Ok(0),
-        Ok(id) if revoked => {
-            print(&format!(
-                "{}: revoked the lease of {}\n{then}\n",
-                plain(name),
-                plain(id)
-            ))?;
-            return Ok(0);
+    let name = &args.name;
+    let inspection = admin.inspect(name).await?;
+
+    let id = match choose_holder(&args, inspection.holders()) {
+        Ok(id) => id,
+        Err(reason) => {
+            print_json_if_asked(&args, None, false)?;
+            return Err(not_revoked(admin, name, &reason).await);
         }
-        Ok(id) => format!("{} does not hold the lock", plain(id)),
-        Err(why) => why,
     };
-    let state = describe(name, &admin.inspect(name).await?, true);
-    Err(Failure::new(
-        NOTHING,
-        format!("{}: {why}\n{}", plain(name), state.trim_end()),
-    ))
+
+    let handoff = if args.now {
+        Handoff::Now
+    } else {
+        Handoff::AfterTtl
+    };
+    let is_revoked = admin.revoke(name, id, handoff).await?;
+    print_json_if_asked(&args, Some(id), is_revoked)?;
+    if !is_revoked {
+        let reason = format!("{} does not hold the lock", plain(id));
+        return Err(not_revoked(admin, name, &reason).await);
+    }
+
+    if !args.json {
+        let summary = format!("{}: revoked the lease of {}", plain(name), plain(id));
+        let consequence = consequence(&args, id, inspection.holders());
+        print(&format!("{summary}\n{consequence}\n"))?;
+    }
+    Ok(0)
 }
 
-/// The id to revoke, or why there is none.
-fn target<'a>(args: &'a args::Revoke, holders: &'a [RequestInfo]) -> Result<&'a str, String> {
-    let is_meant = |holder: &&RequestInfo| {
-        // `show` escapes control characters, such as the tab before a label.
-        let matches = |text: &str| {
-            plain(holder.id()).starts_with(&plain(text)) || holder.client_name() == Some(text)
-        };
-        args.holder.as_deref().is_none_or(matches)
+/// With `--json`, prints the outcome. Scripts get this object even if nothing was revoked.
+fn print_json_if_asked(
+    args: &args::Revoke,
+    holder_id: Option<&str>,
+    revoked: bool,
+) -> io::Result<()> {
+    if !args.json {
+        return Ok(());
+    }
+
+    let outcome = Revoked {
+        name: &args.name,
+        holder_id,
+        revoked,
     };
-    let holder = match holders.iter().filter(is_meant).collect::<Vec<_>>()[..] {
+    print(&json::text(&outcome))
+}
+
+/// The failure that gives the `reason` why nothing was revoked, and the lock's present state.
+async fn not_revoked(admin: &Admin, name: &str, reason: &str) -> Failure {
+    let inspection = match admin.inspect(name).await {
+        Ok(inspection) => inspection,
+        Err(error) => return error.into(),
+    };
+
+    let state = describe(name, &inspection, Ids::Shown);
+    let message = format!("{}: {reason}\n{}", plain(name), state.trim_end());
+    Failure::new(NOTHING, message)
+}
+
+/// Tells the operator when the lock is free, now that the lease of `id` has been revoked.
+fn consequence(args: &args::Revoke, id: &str, holders: &[RequestInfo]) -> String {
+    if args.now {
+        return NOW.to_owned();
+    }
+
+    let with_min_hold = holders
+        .iter()
+        .find(|holder| holder.id() == id && !holder.min_hold().is_zero());
+    match with_min_hold {
+        Some(holder) => format!(
+            "The lock stays taken for {:.0?}, the rest of its min_hold. With --now it is free at \
+             once, and the job may run again.",
+            holder.remaining()
+        ),
+        None => AFTER_TTL.to_owned(),
+    }
+}
+
+/// The id to revoke, or the reason why there is none.
+fn choose_holder<'a>(
+    args: &'a args::Revoke,
+    holders: &'a [RequestInfo],
+) -> Result<&'a str, String> {
+    let wanted = args.holder.as_deref();
+    let candidates: Vec<&RequestInfo> = holders
+        .iter()
+        .filter(|holder| wanted.is_none_or(|wanted| is_named_by(holder, wanted)))
+        .collect();
+
+    let holder = match candidates[..] {
         [holder] => holder,
         // An id may stand for all readers, or for a holder that is not listed.
-        [] => {
-            return args
-                .holder
-                .as_deref()
-                .ok_or("no one holds the lock on a majority of the nodes".to_owned());
-        }
-        ref several => return Err(ambiguous(several)),
+        [] => return wanted.ok_or("no one holds the lock on a majority of the nodes".to_owned()),
+        _ => return Err(ambiguous(&candidates)),
     };
+
     if holder.is_revoked() && !args.now {
-        return Err(
-            "already revoked; use --now to free the lock before its ttl expires".to_owned(),
-        );
+        let reason = "already revoked; use --now to free the lock before its ttl expires";
+        return Err(reason.to_owned());
     }
     Ok(holder.id())
+}
+
+/// Whether `text` is the start of the holder's id, or its client name.
+fn is_named_by(holder: &RequestInfo, text: &str) -> bool {
+    // The user may have copied the id from `show`, which escapes control characters such as the tab
+    // before a label.
+    let starts_id = plain(holder.id()).starts_with(&plain(text));
+    starts_id || holder.client_name() == Some(text)
 }
 
 /// Lists the ids among which the user must choose. The first part of an id is enough to name it.

@@ -5,19 +5,24 @@ use std::{io, thread};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
+/// The signals that have been caught, and not yet handled.
 pub(crate) type Signals = mpsc::UnboundedReceiver<Signal>;
 
 /// Catches `signals` from now on.
 pub(crate) fn catch(signals: impl IntoIterator<Item = Signal>) -> io::Result<Signals> {
-    let mut caught = signal_hook::iterator::Signals::new(signals.into_iter().map(Signal::as_raw))?;
+    let numbers = signals.into_iter().map(Signal::as_raw);
+    let mut caught = signal_hook::iterator::Signals::new(numbers)?;
+
+    // Waiting for a signal blocks, so it needs a thread of its own.
     let (sender, receiver) = mpsc::unbounded_channel();
-    let pass_on = move || {
-        caught
-            .forever()
-            .filter_map(Signal::from_named_raw)
-            .try_for_each(|it| sender.send(it))
-    };
-    thread::Builder::new().spawn(pass_on)?;
+    thread::Builder::new().spawn(move || {
+        for signal in caught.forever().filter_map(Signal::from_named_raw) {
+            let Ok(()) = sender.send(signal) else {
+                return;
+            };
+        }
+    })?;
+
     Ok(receiver)
 }
 

@@ -24,51 +24,71 @@ pub(crate) fn complain(message: impl AsRef<str>) {
 pub(crate) fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for letter in text.chars() {
-        match letter.is_control() {
-            true => plain.extend(letter.escape_default()),
-            false => plain.push(letter),
+        if letter.is_control() {
+            plain.extend(letter.escape_default());
+        } else {
+            plain.push(letter);
         }
     }
     plain
 }
 
 /// How many holders a summary names.
-const NAMED: usize = 3;
+const MOST_NAMED: usize = 3;
 
 /// Summarizes the holders on one line: what they hold, and the first few by name.
 pub(crate) fn who(holders: &[RequestInfo]) -> String {
-    let mut names: Vec<_> = holders.iter().take(NAMED).map(named).collect();
-    names.extend((holders.len() > NAMED).then(|| "…".to_owned()));
-    match (kinds(holders), names.join(", ")) {
-        (_, names) if names.is_empty() => "nobody".into(),
-        (kinds, names) if kinds.is_empty() => names,
-        (kinds, names) => format!("{kinds}: {names}"),
+    let mut names: Vec<_> = holders.iter().take(MOST_NAMED).map(named).collect();
+    if holders.len() > MOST_NAMED {
+        names.push("…".to_owned());
+    }
+
+    let names = names.join(", ");
+    if names.is_empty() {
+        return "nobody".into();
+    }
+    match shares(holders) {
+        Some(shares) => format!("{shares}: {names}"),
+        None => names,
     }
 }
 
-/// Counts the readers and the permits; empty if there are none. A lock and a semaphore may have the
-/// same name.
-fn kinds(holders: &[RequestInfo]) -> String {
-    let (mut readers, mut used, mut limit) = (0, 0, 0);
+/// Counts the readers and the permits, as in "2 readers and 3 of 5 permits"; `None` if there are
+/// none. Both can occur together, because a lock and a semaphore may have the same name.
+fn shares(holders: &[RequestInfo]) -> Option<String> {
+    let mut readers = 0;
+    let mut used_permits = 0;
+    let mut total_permits = 0;
     for holder in holders {
         match holder.mode() {
             Mode::Shared => readers += 1,
-            Mode::Permits { count, total, .. } => (used, limit) = (used + u64::from(count), total),
+            Mode::Permits { count, total, .. } => {
+                used_permits += u64::from(count);
+                total_permits = u64::from(total);
+            }
             _ => {}
         }
     }
-    let readers = (readers > 0).then(|| counted(readers, "reader"));
-    let permits = (used > 0).then(|| format!("{used} of {}", counted(limit.into(), "permit")));
-    readers
-        .into_iter()
-        .chain(permits)
-        .collect::<Vec<_>>()
-        .join(" and ")
+
+    let mut parts = Vec::new();
+    if readers > 0 {
+        parts.push(counted(readers, "reader"));
+    }
+    if used_permits > 0 {
+        let total = counted(total_permits, "permit");
+        parts.push(format!("{used_permits} of {total}"));
+    }
+
+    if parts.is_empty() {
+        return None;
+    }
+    Some(parts.join(" and "))
 }
 
 /// The number with its noun, as in "1 reader" and "2 readers".
 pub(crate) fn counted(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+    let ending = if number == 1 { "" } else { "s" };
+    format!("{number} {noun}{ending}")
 }
 
 /// A request's client name and label, or its id if another Redlock client wrote it.
@@ -76,88 +96,122 @@ fn named(request: &RequestInfo) -> String {
     if request.is_revoked() {
         return "nobody (revoked)".into();
     }
-    let label = request
-        .label()
-        .map_or_else(String::new, |label| format!(" [{label}]"));
-    plain(&format!(
-        "{}{label}",
-        request.client_name().unwrap_or(request.id())
-    ))
+
+    let name = request.client_name().unwrap_or(request.id());
+    match request.label() {
+        Some(label) => plain(&format!("{name} [{label}]")),
+        None => plain(name),
+    }
 }
 
 /// Describes a request by its name, mode and age.
 pub(crate) fn detailed(request: &RequestInfo) -> String {
-    let mode = match request.mode() {
-        Mode::Shared => " (shared)".into(),
-        Mode::Permits { count, .. } => format!(" ({})", counted(count.into(), "permit")),
-        _ => String::new(),
-    };
-    // The time is the client's. Other Redlock clients record none.
-    let age = request
-        .requested_at()
-        .map(|since| since.elapsed().unwrap_or_default());
-    let age = age.map_or_else(String::new, |age| {
-        format!(", asked {} s ago", age.as_secs())
-    });
-    format!("{}{mode}{age}", named(request))
+    let mut text = named(request);
+
+    match request.mode() {
+        Mode::Shared => text += " (shared)",
+        Mode::Permits { count, .. } => text += &format!(" ({})", counted(count.into(), "permit")),
+        _ => {}
+    }
+
+    // The time is from the client's clock. Other Redlock clients record none.
+    if let Some(requested_at) = request.requested_at() {
+        let age = requested_at.elapsed().unwrap_or_default();
+        text += &format!(", asked {} s ago", age.as_secs());
+    }
+    text
 }
 
 /// Whether the lock has a holder or a waiter on any node.
-pub(crate) fn is_used(seen: &Inspection) -> bool {
-    let mut views = seen.nodes().filter_map(|(_, view)| view.ok());
-    !seen.waiters().is_empty() || views.any(|view| !view.holders().is_empty())
+pub(crate) fn is_used(inspection: &Inspection) -> bool {
+    let mut views = inspection.nodes().filter_map(|(_, view)| view.ok());
+    let has_holder = views.any(|view| !view.holders().is_empty());
+    has_holder || !inspection.waiters().is_empty()
 }
 
-/// Describes the holders, the waiters, and any node that differs from the merged view. Indented
-/// lines belong to the name above them. `ids` adds the holder ids.
-pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
-    let mut lines = vec![format!("{}, {} waiting", plain(name), seen.queue_length())];
-    let id = |request: &RequestInfo| ids.then(|| format!("     id {}", plain(request.id())));
-    let kinds = kinds(seen.holders());
-    let before = if kinds.is_empty() { "held by" } else { "-" };
-    if seen.holders().is_empty() {
-        lines.push("  held by nobody".into());
-    } else if !kinds.is_empty() {
-        lines.push(format!("  held by {kinds}"));
+/// Whether a description has the id of each holder and waiter.
+#[derive(Clone, Copy)]
+pub(crate) enum Ids {
+    Shown,
+    Hidden,
+}
+
+/// Describes the holders, the waiters, and any node that differs from the merged view. Only the
+/// first line, which has the name, is not indented.
+pub(crate) fn describe(name: &str, inspection: &Inspection, ids: Ids) -> String {
+    let waiting = inspection.queue_length();
+    let mut text = format!("{}, {waiting} waiting\n", plain(name));
+
+    text += &holder_lines(inspection.holders(), ids);
+    for (place, waiter) in (1..).zip(inspection.waiters()) {
+        text += &format!("  {place}. {}\n", detailed(waiter));
+        text += &id_line(waiter, ids);
     }
-    for holder in seen.holders() {
-        lines.push(format!(
-            "  {before} {}, ttl {:.1?}",
-            detailed(holder),
-            holder.remaining()
-        ));
+    text += &deviating_node_lines(inspection);
+    text
+}
+
+/// Describes each holder. Readers and permits are listed below a line with their totals.
+fn holder_lines(holders: &[RequestInfo], ids: Ids) -> String {
+    if holders.is_empty() {
+        return "  held by nobody\n".into();
+    }
+
+    let mut text = String::new();
+    let lead_in = match shares(holders) {
+        Some(shares) => {
+            text += &format!("  held by {shares}\n");
+            "-"
+        }
+        None => "held by",
+    };
+
+    for holder in holders {
+        let ttl = holder.remaining();
+        text += &format!("  {lead_in} {}, ttl {ttl:.1?}\n", detailed(holder));
+
+        // A falling ttl would otherwise suggest that the holder is dead.
         if !holder.min_hold().is_zero() {
             let hold = humantime::format_duration(holder.min_hold());
-            lines.push(format!(
-                "     min_hold {hold}: the ttl falls whether the job is running or done"
-            ));
+            let note = "the ttl falls whether the job is running or done";
+            text += &format!("     min_hold {hold}: {note}\n");
         }
-        lines.extend(id(holder));
+        text += &id_line(holder, ids);
     }
-    for (place, waiter) in (1..).zip(seen.waiters()) {
-        lines.push(format!("  {place}. {}", detailed(waiter)));
-        lines.extend(id(waiter));
+    text
+}
+
+fn id_line(request: &RequestInfo, ids: Ids) -> String {
+    match ids {
+        Ids::Shown => format!("     id {}\n", plain(request.id())),
+        Ids::Hidden => String::new(),
     }
-    for (node, view) in seen.nodes() {
+}
+
+/// One line, marked with `!`, for each node that has failed or differs from the `merged` view.
+fn deviating_node_lines(merged: &Inspection) -> String {
+    let mut text = String::new();
+    for (node, view) in merged.nodes() {
         match view {
-            Err(error) => lines.push(format!("  ! {node}: {error}")),
-            Ok(view) if !is_same(view, seen) => {
-                let (who, waiting) = (who(view.holders()), view.queue_length());
-                lines.push(format!("  ! {node}: held by {who}, {waiting} waiting"));
+            Ok(view) if is_same(view, merged) => {}
+            Ok(view) => {
+                let holders = who(view.holders());
+                let waiting = view.queue_length();
+                text += &format!("  ! {node}: held by {holders}, {waiting} waiting\n");
             }
-            Ok(_) => {}
+            Err(error) => text += &format!("  ! {node}: {error}\n"),
         }
     }
-    lines.join("\n") + "\n"
+    text
 }
 
 /// Whether two views have the same holders, and the same waiters in the same order.
 fn is_same(one: &Inspection, other: &Inspection) -> bool {
-    fn ids(view: &Inspection) -> (BTreeSet<&str>, Vec<&str>) {
-        (
-            view.holders().iter().map(RequestInfo::id).collect(),
-            view.waiters().iter().map(RequestInfo::id).collect(),
-        )
-    }
-    ids(one) == ids(other)
+    let holders: BTreeSet<&str> = ids_of(one.holders()).collect();
+    let other_holders: BTreeSet<&str> = ids_of(other.holders()).collect();
+    holders == other_holders && ids_of(one.waiters()).eq(ids_of(other.waiters()))
+}
+
+fn ids_of(requests: &[RequestInfo]) -> impl Iterator<Item = &str> {
+    requests.iter().map(RequestInfo::id)
 }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::admin::Admin;
+use redlock_fifo::{Error, admin::Admin};
 #[cfg(unix)]
 use rustix::{
     process::Signal,
@@ -20,75 +20,143 @@ use crate::signals;
 use crate::{
     failure::{Failure, UNAVAILABLE},
     list,
-    text::{describe, print},
+    text::{Ids, describe, print},
 };
 
 const CLEAR: &str = "\x1b[H\x1b[2J";
 const BOLD: &str = "\x1b[1m";
 const PLAIN: &str = "\x1b[0m";
 
+const REFRESH_EVERY: Duration = Duration::from_secs(1);
+
+/// The rows that the view leaves free for the line "(q quits)" and for the cursor below it.
+const FOOTER_ROWS: usize = 2;
+
+/// Shows the locks `names`, or all if there are none, until the user quits. Returns the exit code.
 pub(crate) async fn top(admin: &Admin, names: Vec<String>, once: bool) -> Result<u8, Failure> {
     if once || !stdout().is_terminal() {
-        let (text, code) = look(admin, &names).await;
-        print(&text)?;
-        return Ok(code);
+        let view = View::fetch(admin, &names).await;
+        print(&view.text)?;
+        return Ok(if view.has_error { UNAVAILABLE } else { 0 });
     }
+
     let terminal = Terminal::new();
-    let refresh = async {
-        loop {
-            let (text, _) = look(admin, &names).await;
-            // Highlight the lock names.
-            let bold = |line: &str| match line.starts_with(' ') {
-                true => format!("{line}\n"),
-                false => format!("{BOLD}{line}{PLAIN}\n"),
-            };
-            let lines: String = text
-                .lines()
-                .take(rows().saturating_sub(2))
-                .map(bold)
-                .collect();
-            // A shell resets the terminal when it stops or continues a job.
-            terminal.read_keys();
-            print(&format!("{CLEAR}{lines}(q quits)\n"))?;
-            sleep(Duration::from_secs(1)).await;
-        }
-    };
     tokio::select! {
         biased;
-        code = quit() => code,
-        failure = refresh => failure,
+        code = wait_for_quit() => code,
+        failure = keep_refreshing(admin, &names, &terminal) => failure,
+    }
+}
+
+/// Redraws the screen every second. This returns only if printing fails.
+async fn keep_refreshing(
+    admin: &Admin,
+    names: &[String],
+    terminal: &Terminal,
+) -> Result<u8, Failure> {
+    loop {
+        let view = View::fetch(admin, names).await;
+        let screen = view.screen(terminal_height());
+
+        // A shell resets the terminal when it stops or continues a job, so set it up each time.
+        terminal.use_single_keys();
+        print(&screen)?;
+
+        sleep(REFRESH_EVERY).await;
     }
 }
 
 /// Waits for the key `q` or for a signal, and returns the exit code.
-async fn quit() -> Result<u8, Failure> {
+async fn wait_for_quit() -> Result<u8, Failure> {
+    // Reading stdin blocks, so it needs a thread of its own.
     let (press, pressed) = oneshot::channel();
     thread::Builder::new().spawn(move || {
-        if stdin()
-            .lock()
-            .bytes()
-            .map_while(Result::ok)
-            .any(|key| key.eq_ignore_ascii_case(&b'q'))
-        {
-            let _ = press.send(());
+        for key in stdin().lock().bytes().map_while(Result::ok) {
+            if key.eq_ignore_ascii_case(&b'q') {
+                let _ = press.send(());
+                return;
+            }
         }
     })?;
-    // Dying of a signal would leave the terminal without its echo.
-    let signal = async {
-        #[cfg(unix)]
-        if let Some(signal) = signals::catch([Signal::INT, Signal::QUIT, Signal::TERM])?
-            .recv()
-            .await
-        {
-            return Ok(signals::exit_code(signal.as_raw()));
-        }
-        pending().await
-    };
+
     tokio::select! {
         biased;
-        code = signal => code,
+        code = wait_for_signal() => code,
         Ok(()) = pressed => Ok(0),
     }
+}
+
+/// Waits for a signal that would end this process, and returns the exit code for it. Dying of the
+/// signal would leave the terminal without its echo.
+async fn wait_for_signal() -> Result<u8, Failure> {
+    #[cfg(unix)]
+    {
+        let mut caught = signals::catch([Signal::INT, Signal::QUIT, Signal::TERM])?;
+        if let Some(signal) = caught.recv().await {
+            return Ok(signals::exit_code(signal.as_raw()));
+        }
+    }
+    pending().await
+}
+
+/// The state of the locks at one moment. An error takes the place of what could not be read.
+#[derive(Default)]
+struct View {
+    text: String,
+    has_error: bool,
+}
+
+impl View {
+    /// Describes the locks `names`, or all that are in use if there are no names.
+    async fn fetch(admin: &Admin, names: &[String]) -> Self {
+        let mut view = Self::default();
+        if names.is_empty() {
+            view.add(describe_all(admin).await);
+        }
+
+        for name in names {
+            let inspection = admin.inspect(name).await;
+            view.add(inspection.map(|inspection| describe(name, &inspection, Ids::Hidden)));
+        }
+        view
+    }
+
+    fn add(&mut self, description: Result<String, Error>) {
+        match description {
+            Ok(text) => self.text += &text,
+            Err(error) => {
+                self.text += &format!("{error}\n");
+                self.has_error = true;
+            }
+        }
+    }
+
+    /// The output that replaces the screen with as much of the view as fits into `height` rows.
+    fn screen(&self, height: usize) -> String {
+        let mut screen = CLEAR.to_owned();
+        for line in self.text.lines().take(height.saturating_sub(FOOTER_ROWS)) {
+            // Highlight the lock names, whose lines are not indented.
+            if line.starts_with(' ') {
+                screen += &format!("{line}\n");
+            } else {
+                screen += &format!("{BOLD}{line}{PLAIN}\n");
+            }
+        }
+        screen + "(q quits)\n"
+    }
+}
+
+/// Describes all locks that are in use.
+async fn describe_all(admin: &Admin) -> Result<String, Error> {
+    let locks = list::locks_in_use(admin).await?;
+    if locks.is_empty() {
+        return Ok("no locks\n".to_owned());
+    }
+
+    let descriptions = locks
+        .iter()
+        .map(|(name, inspection)| describe(name, inspection, Ids::Hidden));
+    Ok(descriptions.collect())
 }
 
 /// The terminal on stdin. Its settings are restored when this is dropped.
@@ -106,7 +174,7 @@ impl Terminal {
     }
 
     /// Makes keys arrive at once and without an echo. On systems other than Unix, they need Enter.
-    fn read_keys(&self) {
+    fn use_single_keys(&self) {
         #[cfg(unix)]
         if let Some(mut settings) = self.original.clone() {
             settings.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
@@ -124,30 +192,8 @@ impl Drop for Terminal {
     }
 }
 
-/// Returns the current view, including errors, and the matching exit code.
-async fn look(admin: &Admin, names: &[String]) -> (String, u8) {
-    let (mut text, mut code) = (String::new(), 0);
-    if names.is_empty() {
-        match list::all(admin).await {
-            Ok(all) if all.is_empty() => text += "no locks\n",
-            Ok(all) => text.extend(all.iter().map(|(name, seen)| describe(name, seen, false))),
-            Err(error) => (text, code) = (format!("{error}\n"), UNAVAILABLE),
-        }
-    }
-    for name in names {
-        match admin.inspect(name).await {
-            Ok(seen) => text += &describe(name, &seen, false),
-            Err(error) => {
-                text += &format!("{error}\n");
-                code = UNAVAILABLE;
-            }
-        }
-    }
-    (text, code)
-}
-
 /// The height of the terminal, or 24 if it is unknown.
-fn rows() -> usize {
+fn terminal_height() -> usize {
     #[cfg(unix)]
     if let Ok(size) = rustix::termios::tcgetwinsize(stdout())
         && size.ws_row > 0
