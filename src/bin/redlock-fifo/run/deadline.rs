@@ -7,7 +7,10 @@
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use redlock_fifo::{LeaseLost, LockGuard, admin::Admin};
+use redlock_fifo::{
+    LeaseLost, LockGuard,
+    admin::{Admin, RequestInfo},
+};
 use rustix::process::{Signal, getpid};
 use tokio::time::timeout;
 
@@ -17,19 +20,27 @@ use crate::{
     failure::{Failure, LOST},
 };
 
-/// As in timeout(1).
+/// The exit code at `--max-hold`, as in timeout(1).
 const TIMED_OUT: u8 = 124;
 
+/// Watches the lease of a running command.
 pub(super) struct Deadline<'a> {
     guard: &'a LockGuard,
     admin: Admin,
     args: &'a RunArgs,
+    /// The lease period.
     period: Duration,
     started: Instant,
     /// No other client can get the lock before this time.
     closed_until: Instant,
-    /// Why the command was sent TERM, and when.
-    ending: Option<(Failure, Instant)>,
+    /// Set once the command has been sent TERM.
+    ending: Option<Ending>,
+}
+
+/// Why the command was sent TERM, and when.
+struct Ending {
+    failure: Failure,
+    since: Instant,
 }
 
 impl<'a> Deadline<'a> {
@@ -53,78 +64,109 @@ impl<'a> Deadline<'a> {
 
     /// Sends TERM or KILL if it is time. Call this every few hundredths of the lease period.
     pub(super) async fn enforce(&mut self, family: &Family, is_orphaned: bool) {
-        let (now, loss) = (Instant::now(), self.guard.lost().now_or_never());
+        let now = Instant::now();
+        let loss = self.loss();
+
         if self.ending.is_none()
-            && let Some((code, why)) = self.reason(loss, is_orphaned)
+            && let Some(failure) = self.reason_to_end(loss, is_orphaned)
         {
-            self.ending = Some((
-                Failure::new(code, format!("ended the command, because {why}")),
-                now,
-            ));
+            self.ending = Some(Ending {
+                failure,
+                since: now,
+            });
             family::signal(getpid(), Signal::TERM, |_| true);
         }
-        // A lost lease leaves no time, unless an operator has revoked it and left the lock closed.
-        if loss.is_none() {
-            self.closed_until = now + self.guard.remaining();
-        } else if loss != Some(LeaseLost::Revoked) || !self.has_placeholder().await {
-            self.closed_until = now;
-        }
-        if let Some((_, since)) = self.ending
-            && (since.elapsed() >= self.period / 4 || self.spare().is_zero())
-        {
+
+        self.update_closed_until(now, loss).await;
+
+        if self.is_kill_due() {
             family::signal(getpid(), Signal::KILL, |_| true);
-            // /proc may hide the command.
+            // /proc may hide the command, so also signal it directly.
             family.signal_child(Signal::KILL);
         }
     }
 
     /// Fails if the command was ended, or has outlasted the lease.
     pub(super) fn verdict(self) -> Result<(), Failure> {
-        match (self.ending, self.guard.lost().now_or_never()) {
-            (Some((failure, _)), _) => Err(failure),
-            (None, Some(why)) => Err(Failure::new(LOST, format!("the lease was lost: {why}"))),
-            (None, None) => Ok(()),
+        if let Some(ending) = self.ending {
+            return Err(ending.failure);
         }
-    }
-
-    /// How long KILL can still wait.
-    fn spare(&self) -> Duration {
-        self.closed_until
-            .saturating_duration_since(Instant::now() + self.period / 12)
-    }
-
-    /// The exit code and the cause, if the command must end.
-    fn reason(&self, loss: Option<LeaseLost>, is_orphaned: bool) -> Option<(u8, String)> {
-        let is_overdue = self
-            .args
-            .max_hold
-            .is_some_and(|most| most <= self.started.elapsed());
-        match loss {
-            Some(why) => Some((LOST, format!("the lease was lost: {why}"))),
-            None if self.guard.remaining() <= self.period / 3 => {
-                Some((LOST, "the lease could not be renewed in time".into()))
-            }
-            None if is_orphaned => Some((LOST, "redlock-fifo was killed".into())),
-            None if is_overdue => Some((TIMED_OUT, "it reached --max-hold".into())),
-            None => None,
+        if let Some(loss) = self.loss() {
+            return Err(Failure::new(LOST, format!("the lease was lost: {loss}")));
         }
+        Ok(())
     }
 
-    /// Whether the nodes report in time that a placeholder has replaced the revoked lease.
-    async fn has_placeholder(&self) -> bool {
-        let look = async {
-            for name in &self.args.names {
-                if self
-                    .admin
-                    .inspect(name)
-                    .await
-                    .is_ok_and(|it| it.holders().iter().any(|it| it.is_revoked()))
-                {
-                    return true;
-                }
-            }
-            false
+    /// Why the lease was lost, if it was.
+    fn loss(&self) -> Option<LeaseLost> {
+        self.guard.lost().now_or_never()
+    }
+
+    /// The failure to report, if the command must end now.
+    fn reason_to_end(&self, loss: Option<LeaseLost>, is_orphaned: bool) -> Option<Failure> {
+        if let Some(loss) = loss {
+            return Some(ended(LOST, &format!("the lease was lost: {loss}")));
+        }
+        if self.guard.remaining() <= self.period / 3 {
+            return Some(ended(LOST, "the lease could not be renewed in time"));
+        }
+        if is_orphaned {
+            return Some(ended(LOST, "redlock-fifo was killed"));
+        }
+        if let Some(max_hold) = self.args.max_hold
+            && max_hold <= self.started.elapsed()
+        {
+            return Some(ended(TIMED_OUT, "it reached --max-hold"));
+        }
+        None
+    }
+
+    /// Works out for how long the lock still keeps other clients out.
+    async fn update_closed_until(&mut self, now: Instant, loss: Option<LeaseLost>) {
+        let Some(loss) = loss else {
+            self.closed_until = now + self.guard.remaining();
+            return;
         };
-        timeout(self.spare(), look).await == Ok(true)
+
+        // A lost lease leaves no time, unless an operator has revoked it and left the lock closed.
+        let is_still_closed = loss == LeaseLost::Revoked && self.confirms_placeholder().await;
+        if !is_still_closed {
+            self.closed_until = now;
+        }
     }
+
+    /// Whether the command has been sent TERM, and has no more time to clean up.
+    fn is_kill_due(&self) -> bool {
+        let Some(ending) = &self.ending else {
+            return false;
+        };
+        ending.since.elapsed() >= self.period / 4 || self.time_to_spare().is_zero()
+    }
+
+    /// How long KILL can wait, and still take effect before another client can get the lock.
+    fn time_to_spare(&self) -> Duration {
+        let takes_effect_at = Instant::now() + self.period / 12;
+        self.closed_until.saturating_duration_since(takes_effect_at)
+    }
+
+    /// Whether the nodes report a placeholder before KILL is due. Slow nodes must not delay KILL.
+    async fn confirms_placeholder(&self) -> bool {
+        timeout(self.time_to_spare(), self.has_placeholder()).await == Ok(true)
+    }
+
+    /// Whether a placeholder has replaced the revoked lease on one of the names.
+    async fn has_placeholder(&self) -> bool {
+        for name in &self.args.names {
+            if let Ok(inspection) = self.admin.inspect(name).await
+                && inspection.holders().iter().any(RequestInfo::is_revoked)
+            {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+fn ended(code: u8, reason: &str) -> Failure {
+    Failure::new(code, format!("ended the command, because {reason}"))
 }

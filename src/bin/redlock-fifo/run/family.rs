@@ -29,16 +29,19 @@ impl Family {
         self.child
     }
 
-    /// Collects the processes that have ended, and returns whether any descendant is left. A living
-    /// descendant always has an ancestor among the children, so the kernel's result is exact.
-    /// `other` is called for each other child that has ended.
-    pub(super) fn reap(&mut self, mut other: impl FnMut(Pid, WaitStatus)) -> bool {
+    /// Collects the children that have ended, and returns whether any descendant is left.
+    /// `on_other_exit` is called for each of them except [`child`](Self::child).
+    pub(super) fn reap(&mut self, mut on_other_exit: impl FnMut(Pid, WaitStatus)) -> bool {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.child => {
-                    _ = self.status.get_or_insert(status)
+                    // Keep the first status, because an adopted orphan may reuse the child's id.
+                    self.status.get_or_insert(status);
                 }
-                Ok(Some((pid, status))) => other(pid, status),
+                Ok(Some((pid, status))) => on_other_exit(pid, status),
+
+                // A living descendant always has an ancestor among the children. So descendants are
+                // left exactly if the kernel still has a child to wait for.
                 Ok(None) => return true,
                 Err(_) => return false,
             }
@@ -47,11 +50,10 @@ impl Family {
 
     /// The child's exit code as a shell reports it, if the child has ended.
     pub(super) fn code(&self) -> Option<u8> {
-        let code = self
-            .status?
-            .exit_status()
-            .and_then(|code| code.try_into().ok());
-        code.or(self.killed_by().map(exit_code))
+        match self.status?.exit_status() {
+            Some(code) => u8::try_from(code).ok(),
+            None => self.killed_by().map(exit_code),
+        }
     }
 
     /// The signal that has ended the child, if one has.
@@ -59,7 +61,7 @@ impl Family {
         self.status?.terminating_signal()
     }
 
-    /// Sends `signal` to the child alone.
+    /// Sends `signal` to the child alone, unless it has ended: its id may have been reused.
     pub(super) fn signal_child(&self, signal: Signal) {
         if self.status.is_none() {
             let _ = kill_process(self.child, signal);
@@ -74,16 +76,14 @@ pub(super) fn descendants(root: Pid) -> Vec<Process> {
     for process in processes::all() {
         children.entry(process.parent).or_default().push(process);
     }
-    let (mut found, mut next) = (
-        Vec::new(),
-        children.remove(&root.as_raw_pid()).unwrap_or_default(),
-    );
-    while let Some(process) = next.pop() {
-        next.extend(
-            children
-                .remove(&process.pid.as_raw_pid())
-                .unwrap_or_default(),
-        );
+
+    // This is a depth-first search.
+    let mut found = Vec::new();
+    let mut stack = children.remove(&root.as_raw_pid()).unwrap_or_default();
+    while let Some(process) = stack.pop() {
+        if let Some(own_children) = children.remove(&process.pid.as_raw_pid()) {
+            stack.extend(own_children);
+        }
         found.push(process);
     }
     found
@@ -93,23 +93,41 @@ pub(super) fn descendants(root: Pid) -> Vec<Process> {
 /// any.
 ///
 /// Signals go out in the order of [`descendants`], so no script continues after a step has died,
-/// and no reader in a pipeline mistakes its writer's death for the end of the input. The search
-/// repeats for the processes that started meanwhile, unless those may belong to a clean-up.
-/// Stopping all processes first would be exact, but the kernel sends HUP to a stopped group whose
-/// parent ends.
+/// and no reader in a pipeline mistakes its writer's death for the end of the input.
 pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> bool) -> bool {
-    let (mut seen, mut reached) = (HashSet::new(), Vec::new());
+    let mut tried = HashSet::new();
+    let mut has_reached_any = false;
+
+    // Repeat the search for the processes that have started in the meantime. Stopping all processes
+    // first would be exact, but the kernel sends HUP to a stopped group whose parent ends.
     loop {
-        let before = reached.len();
+        let mut reached = Vec::new();
         for process in descendants(root).into_iter().filter(&is_meant) {
-            if seen.insert(process.pid) && kill_process(process.pid, signal).is_ok() {
-                // A stopped process would not handle the signal.
-                let _ = kill_process(process.pid, Signal::CONT);
+            let is_new = tried.insert(process.pid);
+            if !is_new {
+                continue;
+            }
+
+            let outcome = signal_and_continue(process.pid, signal);
+            if outcome.is_ok() {
                 reached.push(process);
             }
         }
-        if reached.len() == before || reached.iter().any(|process| process.may_survive(signal)) {
-            return !reached.is_empty();
+
+        if reached.is_empty() {
+            return has_reached_any;
         }
+        // If a process may handle the signal, any new processes may belong to its clean-up.
+        if reached.iter().any(|process| process.may_survive(signal)) {
+            return true;
+        }
+        has_reached_any = true;
     }
+}
+
+/// Sends `signal`, and then CONT, because a stopped process would not handle the signal.
+fn signal_and_continue(pid: Pid, signal: Signal) -> rustix::io::Result<()> {
+    kill_process(pid, signal)?;
+    let _ = kill_process(pid, Signal::CONT);
+    Ok(())
 }

@@ -6,6 +6,7 @@
 
 use std::{
     convert::Infallible,
+    ffi::OsString,
     future::pending,
     io, panic,
     process::{self, Child, Command},
@@ -13,8 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::FutureExt;
-use redlock_fifo::{ErrorKind, FifoRedlock, LockGuard, LockRequest};
+use redlock_fifo::{Error, ErrorKind, FifoRedlock, LockGuard, LockRequest};
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpid, getppid, setsid},
@@ -42,46 +42,59 @@ const NOT_FOUND: u8 = 127;
 /// How long the holder waits before it reports what blocks it.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
 
+/// A command that ends this soon after Ctrl-C counts as interrupted by it.
+const INTERRUPT_WINDOW: Duration = Duration::from_secs(1);
+
+/// Takes the lock, runs the command under it, and returns the exit code. `wrapper` is the id of the
+/// process that has started this one.
 pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Result<u8, Failure> {
-    // The wrapper would mistake the exit code of a panic for the command's, and leave the command
-    // running.
+    abort_on_panic();
+    args.validate()?;
+
+    let builder = nodes.builder()?.client_name(client_name(wrapper));
+    let signals = prepare()?;
+    if !args.quiet {
+        doctor::warn_of_disagreement(nodes).await;
+    }
+
+    let mut holder = Holder {
+        wrapper: Pid::from_raw(wrapper),
+        signals,
+        redlock: builder.connect_lazy()?,
+        args,
+        period: lease_period(args.ttl, nodes.restart_grace),
+    };
+    let outcome = holder.run().await;
+    holder.shut_down().await;
+    outcome
+}
+
+/// Makes a panic kill this process with a signal. The wrapper would mistake the exit code of a
+/// panic for the command's, and leave the command running.
+fn abort_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         report(panic);
         process::abort();
     }));
-    args.validate()?;
-    // `show` must name the process that the user started, because only that one passes signals on.
-    let host = uname()
-        .nodename()
-        .to_string_lossy()
-        .replace(char::is_control, "");
-    let builder = nodes.builder()?.client_name(format!("{host}:{wrapper}"));
-    let signals = prepare()?;
-    if !args.quiet {
-        doctor::warn_of_disagreement(nodes).await;
+}
+
+/// The name that `show` displays for this request. It has the wrapper's id, because only that
+/// process passes signals on.
+fn client_name(wrapper: i32) -> String {
+    let system = uname();
+    let host = system.nodename().to_string_lossy();
+    let host = host.replace(char::is_control, "");
+    format!("{host}:{wrapper}")
+}
+
+/// How long a lease lasts after a renewal: the ttl, at most `restart_grace` unless that is zero.
+fn lease_period(ttl: Duration, restart_grace: Duration) -> Duration {
+    if restart_grace.is_zero() {
+        ttl
+    } else {
+        ttl.min(restart_grace)
     }
-    let redlock = builder.connect_lazy()?;
-    let period = match nodes.restart_grace {
-        Duration::ZERO => args.ttl,
-        grace => args.ttl.min(grace),
-    };
-    let mut holder = Holder {
-        wrapper: Pid::from_raw(wrapper),
-        signals,
-        redlock,
-        args,
-        period,
-    };
-    let outcome = holder.run().await;
-    // A lock that cannot be released now expires by itself.
-    let redlock = holder.redlock.clone();
-    tokio::select! {
-        biased;
-        _ = redlock.shutdown(SHUTDOWN_LIMIT) => {}
-        _ = async { sleep(CONNECT_TIMEOUT).await; holder.interruption().await } => {}
-    }
-    outcome
 }
 
 struct Holder<'a> {
@@ -89,16 +102,20 @@ struct Holder<'a> {
     signals: Signals,
     redlock: FifoRedlock,
     args: &'a RunArgs,
-    /// How long the lease lasts after a renewal.
+    /// The lease period.
     period: Duration,
 }
 
 impl Holder<'_> {
+    /// Acquires the lock, runs the command, and releases the lock. Returns the command's exit code.
     async fn run(&mut self) -> Result<u8, Failure> {
         let guard = self.acquire().await?;
         let family = Family::of(self.spawn(&guard)?);
-        // This fails only for the leader of a process group, and a child never starts as one.
+
+        // Leave the job only now, so that the command stays in it. This fails only for the leader
+        // of a process group, and a child never starts as one.
         let _ = setsid();
+
         let code = self.supervise(family, &guard).await?;
         if let Err(error) = guard.release().await {
             complain(error.to_string());
@@ -106,66 +123,97 @@ impl Holder<'_> {
         Ok(code)
     }
 
+    /// Shuts the client down. After [`CONNECT_TIMEOUT`], a signal or the wrapper's death cuts that
+    /// short, because a lock that cannot be released now expires by itself.
+    async fn shut_down(&mut self) {
+        let redlock = self.redlock.clone();
+        let late_interruption = async {
+            sleep(CONNECT_TIMEOUT).await;
+            self.interruption().await
+        };
+
+        tokio::select! {
+            biased;
+            _ = redlock.shutdown(SHUTDOWN_LIMIT) => {}
+            _ = late_interruption => {}
+        }
+    }
+
+    /// Waits for the lock, until the time limit or an interruption.
     async fn acquire(&mut self) -> Result<LockGuard, Failure> {
-        let (request, redlock) = (self.request(), self.redlock.clone());
-        let report =
-            report_wait(redlock, self.args.names.clone()).then(|()| pending::<Infallible>());
-        let is_quiet = self.args.quiet;
+        let request = self.request();
+
+        // The report runs alongside the wait, and must not end it.
+        let redlock = self.redlock.clone();
+        let args = self.args;
+        let report = async {
+            report_long_wait(&redlock, &args.names).await;
+            pending::<Infallible>().await
+        };
+
         let outcome = tokio::select! {
             biased;
             signal = self.interruption() => return Err(Failure::silent(exit_code(signal.as_raw()))),
             outcome = request => outcome,
-            never = report, if !is_quiet => match never {},
+            never = report, if !args.quiet => match never {},
         };
+
         match outcome {
+            Ok(guard) => Ok(guard),
             Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
-                let (code, name) = (
-                    self.args.conflict_exit_code,
-                    error.name().unwrap_or_default(),
-                );
-                if is_quiet {
-                    return Err(Failure::silent(code));
-                }
-                let holders = holders(&self.redlock, name)
-                    .await
-                    .map(|who| format!(" by {who}"));
-                Err(Failure::new(
-                    code,
-                    format!("{} is locked{}", plain(name), holders.unwrap_or_default()),
-                ))
+                Err(self.conflict(&error).await)
             }
-            outcome => Ok(outcome?),
+            Err(error) => Err(error.into()),
         }
     }
 
-    fn request(&self) -> LockRequest {
-        let RunArgs { names, ttl, .. } = self.args;
-        let request = match self.args.permits {
-            Some(permits) => {
-                let semaphore = self.redlock.semaphore(&names[0], permits);
-                semaphore.acquire_many(self.args.take, *ttl)
-            }
-            None if self.args.shared => self.redlock.lock_all(names, *ttl).shared(),
-            None => self.redlock.lock_all(names, *ttl),
+    /// The failure for a request that has timed out because the lock was busy. It names the holders
+    /// if they can be found.
+    async fn conflict(&self, error: &Error) -> Failure {
+        let code = self.args.conflict_exit_code;
+        if self.args.quiet {
+            return Failure::silent(code);
+        }
+
+        let name = error.name().unwrap_or_default();
+        let message = match holders(&self.redlock, name).await {
+            Some(holders) => format!("{} is locked by {holders}", plain(name)),
+            None => format!("{} is locked", plain(name)),
         };
-        let request = match self
-            .args
-            .timeout
-            .or(self.args.no_wait.then_some(Duration::ZERO))
-        {
-            Some(limit) => request.wait_timeout(limit),
-            None => request.wait_forever(),
-        };
-        let request = request.min_hold(self.args.min_hold);
-        let request = if self.args.no_wait {
-            request.wait_for_servers(self.args.server_timeout())
-        } else {
-            request
-        };
-        self.args.label.iter().fold(request, LockRequest::label)
+        Failure::new(code, message)
     }
 
-    /// Waits for a signal, or for the wrapper's death, while no command runs.
+    /// The request that the options describe.
+    fn request(&self) -> LockRequest {
+        let args = self.args;
+        let mut request = if let Some(permits) = args.permits {
+            debug_assert_eq!(args.names.len(), 1, "`validate` allows one semaphore");
+            let semaphore = self.redlock.semaphore(&args.names[0], permits);
+            semaphore.acquire_many(args.take, args.ttl)
+        } else if args.shared {
+            self.redlock.lock_all(&args.names, args.ttl).shared()
+        } else {
+            self.redlock.lock_all(&args.names, args.ttl)
+        };
+
+        request = match args.timeout {
+            Some(limit) => request.wait_timeout(limit),
+            None if args.no_wait => request.wait_timeout(Duration::ZERO),
+            None => request.wait_forever(),
+        };
+        request = request.min_hold(args.min_hold);
+
+        // `--no-wait` still waits for the servers, so that a failover does not skip the job.
+        if args.no_wait {
+            request = request.wait_for_servers(args.server_timeout());
+        }
+        if let Some(label) = &args.label {
+            request = request.label(label);
+        }
+        request
+    }
+
+    /// Waits for a signal while no command runs. The wrapper's death counts as KILL.
     async fn interruption(&mut self) -> Signal {
         while !self.is_orphaned() {
             match self.next_signal().await {
@@ -176,105 +224,162 @@ impl Holder<'_> {
         Signal::KILL
     }
 
+    /// Whether the wrapper has died.
     fn is_orphaned(&self) -> bool {
         getppid() != self.wrapper
     }
 
     /// Waits for a signal, but only for one tick.
     async fn next_signal(&mut self) -> Option<Signal> {
-        let caught = timeout(TICK.min(self.period / 50), self.signals.recv()).await;
+        // A short lease needs shorter ticks; see `Deadline::enforce`.
+        let tick = TICK.min(self.period / 50);
+        let caught = timeout(tick, self.signals.recv()).await;
         caught.ok().flatten()
     }
 
+    /// Starts the command with the fencing token of `guard`. A failure has a shell's exit code.
     fn spawn(&self, guard: &LockGuard) -> Result<Child, Failure> {
-        let token = guard.fencing_token().to_string();
-        let spawn = |program, args| {
-            Command::new(program)
-                .args(args)
-                .env("FENCING_TOKEN", &token)
-                .spawn()
-        };
         let words = self.args.words();
-        let spawned = match spawn(words[0].clone(), words[1..].to_vec()) {
-            // Shells run a file that has no `#!` line as a script.
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => spawn(
-                "/bin/sh".into(),
-                [&["-c".into(), r#""$0" "$@""#.into()], &words[..]].concat(),
-            ),
-            spawned => spawned,
-        };
-        spawned.map_err(|error| {
-            let code = if error.kind() == io::ErrorKind::NotFound {
-                NOT_FOUND
-            } else {
-                NOT_EXECUTABLE
+        let token = guard.fencing_token().to_string();
+
+        spawn_like_a_shell(&words, &token).map_err(|error| {
+            let code = match error.kind() {
+                io::ErrorKind::NotFound => NOT_FOUND,
+                _ => NOT_EXECUTABLE,
             };
-            Failure::new(
-                code,
-                format!("{}: {error}", plain(&words[0].to_string_lossy())),
-            )
+            let program = plain(&words[0].to_string_lossy());
+            Failure::new(code, format!("{program}: {error}"))
         })
     }
 
     /// Waits until all of the command's processes have ended. Returns the command's exit code.
     async fn supervise(&mut self, mut family: Family, guard: &LockGuard) -> Result<u8, Failure> {
         let mut deadline = Deadline::new(guard, self.redlock.admin(), self.args, self.period);
-        let (mut interrupted, mut notice_at) =
-            (None::<Instant>, Some(Instant::now() + NOTICE_AFTER));
-        while family.reap(|_, _| {}) {
-            deadline.enforce(&family, self.is_orphaned()).await;
-            let now = Instant::now();
-            if family.code().is_none() {
-                notice_at = Some(now + NOTICE_AFTER);
-            } else if interrupted
-                .take()
-                .is_some_and(|at| now <= at + NOTICE_AFTER)
-            {
-                // Background jobs ignore Ctrl-C, but the user expects the prompt back.
-                family::signal(getpid(), Signal::TERM, |it| it.ignores(Signal::INT));
-            } else if notice_at.take_if(|at| *at <= now).is_some() && !self.args.quiet {
-                let left: Vec<_> = family::descendants(getpid())
-                    .iter()
-                    .map(|it| it.pid.to_string())
-                    .collect();
-                notify(format!(
-                    "the command has ended; waiting for the processes that it left: {}",
-                    left.join(" ")
-                ));
+        let mut leftovers = Leftovers::new(self.args.quiet);
+
+        loop {
+            let has_descendants = family.reap(|_, _| {});
+            if !has_descendants {
+                break;
             }
+
+            deadline.enforce(&family, self.is_orphaned()).await;
+            leftovers.tend(&family);
 
             // The wrapper sends the other signals to the command itself.
             match self.next_signal().await {
                 Some(signal @ (Signal::USR1 | Signal::USR2)) => family.signal_child(signal),
-                Some(Signal::INT | Signal::QUIT) => interrupted = Some(Instant::now()),
+                Some(Signal::INT | Signal::QUIT) => leftovers.interrupted_at = Some(Instant::now()),
                 _ => {}
             }
         }
+
         deadline.verdict()?;
         Ok(family.code().unwrap_or(LOST))
     }
 }
 
-/// Reports what blocks the request, if the wait is long.
-async fn report_wait(redlock: FifoRedlock, names: Vec<String>) {
-    sleep(NOTICE_AFTER).await;
-    let health = redlock.health();
-    if !health.is_ready() {
-        return notify(format!("waiting for the servers, which are {health}"));
+/// Deals with the processes that outlive the command, and so keep the lock held.
+struct Leftovers {
+    /// When INT or QUIT last arrived, unless that has been dealt with.
+    interrupted_at: Option<Instant>,
+    /// When to tell the user about these processes; `None` once that time has passed.
+    notice_at: Option<Instant>,
+    is_quiet: bool,
+}
+
+impl Leftovers {
+    fn new(is_quiet: bool) -> Self {
+        Self {
+            interrupted_at: None,
+            notice_at: Some(Instant::now() + NOTICE_AFTER),
+            is_quiet,
+        }
     }
-    for name in names {
-        if let Some(who) = holders(&redlock, &name).await {
-            notify(format!(
-                "waiting for {}, which is held by {who}",
-                plain(&name)
-            ));
+
+    /// Once the command has ended, ends its background jobs if the user has just pressed Ctrl-C.
+    /// Otherwise tells the user, once, why the tool has not returned.
+    fn tend(&mut self, family: &Family) {
+        let now = Instant::now();
+        let is_command_running = family.code().is_none();
+        if is_command_running {
+            self.notice_at = Some(now + NOTICE_AFTER);
+            return;
+        }
+
+        let interrupted_at = self.interrupted_at.take();
+        if interrupted_at.is_some_and(|at| now <= at + INTERRUPT_WINDOW) {
+            // Background jobs ignore Ctrl-C, but the user expects the prompt back.
+            family::signal(getpid(), Signal::TERM, |process| {
+                process.ignores(Signal::INT)
+            });
+            return;
+        }
+
+        if self.notice_at.is_some_and(|at| at <= now) {
+            self.notice_at = None;
+            if !self.is_quiet {
+                report_leftovers();
+            }
         }
     }
 }
 
+/// Starts the program that is the first of `words`, with the others as its arguments.
+fn spawn_like_a_shell(words: &[OsString], token: &str) -> io::Result<Child> {
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).env("FENCING_TOKEN", token);
+
+    match command.spawn() {
+        // Shells run a file that has no `#!` line as a script.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
+            let mut shell = Command::new("/bin/sh");
+            shell.args(["-c", r#""$0" "$@""#]).args(words);
+            shell.env("FENCING_TOKEN", token).spawn()
+        }
+        outcome => outcome,
+    }
+}
+
+/// Sleeps for [`NOTICE_AFTER`], and then reports what blocks the request: the servers or holders.
+async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
+    sleep(NOTICE_AFTER).await;
+
+    let health = redlock.health();
+    if !health.is_ready() {
+        notify(format!("waiting for the servers, which are {health}"));
+        return;
+    }
+
+    for name in names {
+        if let Some(holders) = holders(redlock, name).await {
+            let name = plain(name);
+            notify(format!("waiting for {name}, which is held by {holders}"));
+        }
+    }
+}
+
+/// Lists the processes that the command has left.
+fn report_leftovers() {
+    let processes = family::descendants(getpid());
+    let pids: Vec<String> = processes
+        .iter()
+        .map(|process| process.pid.to_string())
+        .collect();
+
+    notify(format!(
+        "the command has ended; waiting for the processes that it left: {}",
+        pids.join(" ")
+    ));
+}
+
+/// A summary of the holders of `name`; `None` if there are none, or the nodes cannot tell.
 async fn holders(redlock: &FifoRedlock, name: &str) -> Option<String> {
-    let seen = redlock.admin().inspect(name).await.ok()?;
-    (!seen.holders().is_empty()).then(|| who(seen.holders()))
+    let inspection = redlock.admin().inspect(name).await.ok()?;
+    match inspection.holders() {
+        [] => None,
+        holders => Some(who(holders)),
+    }
 }
 
 /// Prints a notice from another thread, because stderr may be a full pipe.

@@ -45,6 +45,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// ignored, as under nohup(1), stays ignored, so that the command inherits that.
 fn prepare() -> io::Result<Signals> {
     processes::adopt_orphans()?;
+
     let heeded = FORWARDED
         .into_iter()
         .filter(|signal| !processes::is_ignored(*signal));

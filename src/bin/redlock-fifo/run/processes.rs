@@ -4,6 +4,7 @@ use rustix::process::{Pid, Signal, getpid};
 
 pub(super) use system::{adopt_orphans, all, is_ignored};
 
+/// A process, as the system listed it at one moment.
 #[derive(Clone, Copy)]
 pub(super) struct Process {
     pub(super) pid: Pid,
@@ -19,22 +20,23 @@ impl Process {
         has(self.ignored, signal)
     }
 
+    /// Whether the process ignores `signal`, or has a handler for it.
     pub(super) fn may_survive(&self, signal: Signal) -> bool {
         has(self.ignored | self.caught, signal)
     }
 }
 
+/// Whether `signal` is in `set`, whose lowest bit stands for signal 1.
 fn has(set: u64, signal: Signal) -> bool {
-    set & (1 << (signal.as_raw() - 1)) != 0
+    let bit = 1 << (signal.as_raw() - 1);
+    set & bit != 0
 }
 
-/// The group of this process. It is 0 if its leader is outside the PID namespace, which `getpgrp`
-/// of rustix rejects.
+/// The group of this process.
 pub(super) fn own_group() -> Option<i32> {
-    all()
-        .iter()
-        .find(|process| process.pid == getpid())
-        .map(|process| process.group)
+    // The group is 0 if its leader is outside the PID namespace, and rustix's `getpgrp` rejects 0.
+    let own = all().into_iter().find(|process| process.pid == getpid())?;
+    Some(own.group)
 }
 
 #[cfg(target_os = "linux")]
@@ -46,64 +48,66 @@ mod system {
 
     use super::{Process, has};
 
+    /// Makes this process the new parent of each descendant whose parent dies.
     pub(in crate::run) fn adopt_orphans() -> io::Result<()> {
         // The /proc of another PID namespace would name the wrong processes.
-        if own().is_none_or(|own| own.pid != getpid().as_raw_pid()) {
+        let has_own_proc = own_stat().is_some_and(|stat| stat.pid == getpid().as_raw_pid());
+        if !has_own_proc {
             return Err(io::Error::other(
                 "`run` needs /proc, mounted for its own PID namespace",
             ));
         }
-        Ok(set_child_subreaper(Some(getpid()))?)
+
+        set_child_subreaper(Some(getpid()))?;
+        Ok(())
     }
 
     /// Whether this process ignores `signal`.
     pub(in crate::run) fn is_ignored(signal: Signal) -> bool {
-        own().is_some_and(|own| has(own.sigignore, signal))
+        own_stat().is_some_and(|stat| has(stat.sigignore, signal))
     }
 
+    /// All processes that /proc shows.
     pub(in crate::run) fn all() -> Vec<Process> {
-        let read = |process: process::Process| {
-            let stat = process.stat().ok()?;
-            let (pid, ignored, caught) = (Pid::from_raw(stat.pid)?, stat.sigignore, stat.sigcatch);
-            Some(Process {
-                pid,
-                parent: stat.ppid,
-                group: stat.pgrp,
-                ignored,
-                caught,
-            })
-        };
-        let mut all: Vec<_> = process::all_processes()
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(read)
-            .collect();
+        let mut found = Vec::new();
+        if let Ok(entries) = process::all_processes() {
+            found.extend(entries.flatten().filter_map(read));
+        }
+
         // A process could stay ahead of that slow search by forking and exiting. This process has
-        // then adopted its successor.
-        let late = own_children()
-            .into_iter()
-            .flatten()
-            .filter(|pid| all.iter().all(|it| it.pid.as_raw_pid() != *pid));
-        let late: Vec<_> = late
-            .filter_map(|pid| read(process::Process::new(pid).ok()?))
-            .collect();
-        all.extend(late);
-        all
+        // then adopted its successor, so add the children that the search has missed.
+        for child in own_children().unwrap_or_default() {
+            let is_missed = found
+                .iter()
+                .all(|process| process.pid.as_raw_pid() != child);
+            if is_missed && let Ok(entry) = process::Process::new(child) {
+                found.extend(read(entry));
+            }
+        }
+        found
+    }
+
+    /// Reads a process's entry in /proc; `None` if the process has gone in the meantime.
+    fn read(entry: process::Process) -> Option<Process> {
+        let stat = entry.stat().ok()?;
+        Some(Process {
+            pid: Pid::from_raw(stat.pid)?,
+            parent: stat.ppid,
+            group: stat.pgrp,
+            ignored: stat.sigignore,
+            caught: stat.sigcatch,
+        })
     }
 
     /// The children of the main thread, which is the one that adopts.
-    fn own_children() -> Option<impl Iterator<Item = i32>> {
-        let children = process::Process::myself()
-            .ok()?
-            .task_main_thread()
-            .ok()?
-            .children()
-            .ok()?;
-        Some(children.into_iter().map(u32::cast_signed))
+    fn own_children() -> Option<Vec<i32>> {
+        let myself = process::Process::myself().ok()?;
+        let main_thread = myself.task_main_thread().ok()?;
+        let children = main_thread.children().ok()?;
+        Some(children.into_iter().map(u32::cast_signed).collect())
     }
 
-    fn own() -> Option<Stat> {
+    fn own_stat() -> Option<Stat> {
         process::Process::myself().ok()?.stat().ok()
     }
 }
@@ -120,34 +124,43 @@ mod system {
         Ok(())
     }
 
-    /// Whether this process ignores HUP or INT. A child inherits that, and so survives the signal.
+    /// Whether this process ignores `signal`. Only HUP and INT are tested.
     pub(in crate::run) fn is_ignored(signal: Signal) -> bool {
+        if !matches!(signal, Signal::HUP | Signal::INT) {
+            return false;
+        }
+
+        // A child inherits that the signal is ignored, and then survives sending it to itself.
         let script = format!("kill -{} $$", signal.as_raw());
-        let survives = || Command::new("/bin/sh").args(["-c", &script]).status();
-        matches!(signal, Signal::HUP | Signal::INT) && survives().is_ok_and(|it| it.success())
+        let status = Command::new("/bin/sh").args(["-c", &script]).status();
+        status.is_ok_and(|status| status.success())
     }
 
+    /// All processes that ps(1) lists.
     pub(in crate::run) fn all() -> Vec<Process> {
-        let columns = ["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="];
-        let table = Command::new("/bin/ps")
-            .args(columns)
-            .output()
-            .map(|output| output.stdout);
-        let read = |line: &str| {
-            let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
-            let (pid, parent, group) = (numbers.next()??, numbers.next()??, numbers.next()??);
-            // The handlers are unknown here, so assume that any signal may be caught.
-            Some(Process {
-                pid: Pid::from_raw(pid)?,
-                parent,
-                group,
-                ignored: 0,
-                caught: u64::MAX,
-            })
+        let options = ["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="];
+        let Ok(output) = Command::new("/bin/ps").args(options).output() else {
+            return Vec::new();
         };
-        String::from_utf8_lossy(&table.unwrap_or_default())
-            .lines()
-            .filter_map(read)
-            .collect()
+
+        let table = String::from_utf8_lossy(&output.stdout);
+        table.lines().filter_map(parse).collect()
+    }
+
+    /// Parses a line that has the ids of a process, of its parent and of its group.
+    fn parse(line: &str) -> Option<Process> {
+        let mut columns = line.split_whitespace();
+        let pid = columns.next()?.parse().ok()?;
+        let parent = columns.next()?.parse().ok()?;
+        let group = columns.next()?.parse().ok()?;
+
+        Some(Process {
+            pid: Pid::from_raw(pid)?,
+            parent,
+            group,
+            // The handlers are unknown here, so assume that any signal may be caught.
+            ignored: 0,
+            caught: u64::MAX,
+        })
     }
 }

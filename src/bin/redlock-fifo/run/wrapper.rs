@@ -3,8 +3,7 @@
 
 use std::{
     env,
-    io::{Read, Write},
-    mem,
+    io::{self, Read, Write},
     os::unix::process::ExitStatusExt,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
@@ -25,152 +24,219 @@ use crate::{
     signals::{Signals, exit_code},
 };
 
-/// How long after the witness's death a signal to the group may still reach this process's main
-/// thread on a busy machine.
+/// A signal to the group can kill the [`Witness`] this long before it reaches this process's main
+/// thread, if the machine is busy.
 const LATEST_SIGNAL: Duration = Duration::from_millis(250);
 
+/// Runs the holder to its end, and returns its exit code. If the holder is killed, this also kills
+/// the command.
 pub(crate) async fn wrap() -> Result<u8, Failure> {
     let mut signals = prepare()?;
+
     // If a shell starts this program with `exec`, this process inherits the shell's children.
     let strangers = family::descendants(getpid());
-    let mut holder = Command::new(env::current_exe()?);
-    holder
+    let mut family = Family::of(spawn_holder()?);
+
+    let passed_on = supervise(&mut family, &mut signals).await;
+    if family.killed_by().is_some() {
+        kill_orphans(&mut family, &strangers).await;
+    }
+    exit_like_child(&family, &passed_on)
+}
+
+/// Starts this program again with the same arguments. `--wrapper` makes that process the holder.
+fn spawn_holder() -> io::Result<Child> {
+    Command::new(env::current_exe()?)
         .arg(format!("--wrapper={}", getpid()))
-        .args(env::args_os().skip(1));
-    let (mut family, mut passed_on) = (Family::of(holder.spawn()?), Vec::new());
-    // Start the witness after the holder, which must receive every signal that the witness does.
-    let mut witness = SignalProbe::new();
+        .args(env::args_os().skip(1))
+        .spawn()
+}
+
+/// Passes signals on, and keeps the holder running, until it has ended. Returns those signals.
+async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
+    // The witness starts after the holder, which must receive every signal that the witness does.
+    let mut witness = Witness::start();
+    let mut passed_on = Vec::new();
+
     while family.code().is_none() {
-        // The timeout also covers the case that CHLD is blocked.
+        // CHLD only ends the wait early. The timeout also covers the case that CHLD is blocked.
         match timeout(TICK, signals.recv()).await {
             Ok(Some(Signal::CHILD) | None) => {}
-            Ok(Some(signal)) => {
-                passed_on.extend(pass_on(signal, &mut signals, &family, &mut witness).await)
+            Ok(Some(first)) => {
+                let burst = collect_burst(first, signals).await;
+                let group_signal = witness.take_signal();
+                for &signal in &burst {
+                    pass_on(signal, group_signal, family);
+                }
+                passed_on.extend(burst);
             }
-            // Only the witness was killed, not the group.
-            Err(_) if witness.ended.is_some_and(|at| at.elapsed() > LATEST_SIGNAL) => {
-                witness = SignalProbe::new()
-            }
-            Err(_) => {}
+            Err(_elapsed) => witness.replace_if_killed_alone(),
         }
-        family.reap(|pid, status| witness.note(pid, status));
+
+        family.reap(|pid, status| witness.note_exit(pid, status));
+
         // A stopped holder would let the lease expire while the command runs.
         family.signal_child(Signal::CONT);
     }
-    drop(witness);
-    if let Some(signal) = family.killed_by() {
-        // Only the holder knew how long the lease lasts, so there is no time for TERM.
-        let is_ours = |process: &Process| strangers.iter().all(|other| other.pid != process.pid);
-        while family::signal(getpid(), Signal::KILL, is_ours) {
-            sleep(TICK).await;
-            family.reap(|_, _| {});
-        }
-        // A forwarded signal kills a holder that has only just started, which is no failure.
-        if !passed_on.iter().any(|it| it.as_raw() == signal) {
-            let cause = format!("the process that held the lock died of signal {signal}");
-            return Err(Failure::new(
-                LOST,
-                format!("killed the command, because {cause}"),
-            ));
+    passed_on
+}
+
+/// Returns `first` and the signals that follow it within a tick, each of them once.
+async fn collect_burst(first: Signal, signals: &mut Signals) -> Vec<Signal> {
+    // timeout(1) signals this process first, and then its group. Both must count as one signal.
+    sleep(TICK).await;
+
+    let mut burst = vec![first];
+    while let Ok(signal) = signals.try_recv() {
+        if signal != Signal::CHILD && !burst.contains(&signal) {
+            burst.push(signal);
         }
     }
-    let code = family.code().unwrap_or(LOST);
-    // A script stops at Ctrl-C only if its current command died of it. PID 1 cannot do that.
-    if passed_on.contains(&Signal::INT)
-        && code == exit_code(Signal::INT.as_raw())
-        && !getpid().is_init()
+    burst
+}
+
+/// Sends `signal` to the processes that have not received it yet. `group_signal` is the signal that
+/// was sent to this whole process group, if one was.
+///
+/// Each process must receive a signal only once, because a second one often aborts its clean-up.
+fn pass_on(signal: Signal, group_signal: Option<i32>, family: &Family) {
+    let reached_group = if group_signal == Some(signal.as_raw()) {
+        processes::own_group()
+    } else {
+        None
+    };
+
+    // These are for the command alone, and the holder passes them on to it.
+    if matches!(signal, Signal::USR1 | Signal::USR2) {
+        if reached_group.is_none() {
+            family.signal_child(signal);
+        }
+        return;
+    }
+
+    // Signal the holder first, so that it starts no command after the search for its descendants.
+    family.signal_child(signal);
+    let is_unreached = |process: &Process| Some(process.group) != reached_group;
+    family::signal(family.child(), signal, is_unreached);
+}
+
+/// Kills all processes that a dead holder has left, but none of the `strangers`. Only the holder
+/// knew how long the lease lasts, so there is no time for TERM.
+async fn kill_orphans(family: &mut Family, strangers: &[Process]) {
+    let is_orphan =
+        |process: &Process| strangers.iter().all(|stranger| stranger.pid != process.pid);
+    loop {
+        let has_found_any = family::signal(getpid(), Signal::KILL, is_orphan);
+        if !has_found_any {
+            return;
+        }
+
+        // A killed process stays listed until it is reaped.
+        sleep(TICK).await;
+        family.reap(|_, _| {});
+    }
+}
+
+/// Returns the exit code of the holder, which has ended, or fails if it was killed from outside. If
+/// Ctrl-C has ended the command, this process dies of INT instead of returning.
+fn exit_like_child(family: &Family, passed_on: &[Signal]) -> Result<u8, Failure> {
+    // A signal that was passed on kills a holder that has only just started, which is no failure.
+    if let Some(fatal) = family.killed_by()
+        && !passed_on.iter().any(|signal| signal.as_raw() == fatal)
     {
-        emulate_default_handler(Signal::INT.as_raw())?;
+        let cause = format!("the process that held the lock died of signal {fatal}");
+        let message = format!("killed the command, because {cause}");
+        return Err(Failure::new(LOST, message));
+    }
+
+    let code = family.code().unwrap_or(LOST);
+
+    // A script stops at Ctrl-C only if its current command died of INT. PID 1 cannot die that way.
+    let interrupt = Signal::INT.as_raw();
+    let was_interrupted = passed_on.contains(&Signal::INT) && code == exit_code(interrupt);
+    if was_interrupted && !getpid().is_init() {
+        emulate_default_handler(interrupt)?;
     }
     Ok(code)
 }
 
-/// Sends `first`, and the signals that closely follow it, to the processes that have not received
-/// them yet. Each process must receive a signal only once, because a second one often aborts its
-/// clean-up. Returns the signals.
-async fn pass_on(
-    first: Signal,
-    signals: &mut Signals,
-    family: &Family,
-    witness: &mut SignalProbe,
-) -> Vec<Signal> {
-    // timeout(1) signals this process first, and then its group.
-    sleep(TICK).await;
-    let mut all = vec![first];
-    while let Ok(signal) = signals.try_recv() {
-        all.extend((signal != Signal::CHILD && !all.contains(&signal)).then_some(signal));
-    }
-    let to_group = witness.take_signal();
-    for &signal in &all {
-        let reached = (to_group == Some(signal.as_raw()))
-            .then(processes::own_group)
-            .flatten();
-        if !matches!(signal, Signal::USR1 | Signal::USR2) {
-            // Signal the holder first, so that it starts no command after the search.
-            family.signal_child(signal);
-            family::signal(family.child(), signal, |it| Some(it.group) != reached);
-        } else if reached.is_none() {
-            family.signal_child(signal);
-        }
-    }
-    all
-}
-
-/// The witness: a `cat` in this process group. A signal does not show whether it was sent to the
-/// whole group, as Ctrl-C and `kill %1` are, but the witness dies if it was. Without `cat`, every
-/// signal counts as sent to this process alone.
-struct SignalProbe {
+/// A `cat` in this process group. A signal does not show whether it was sent to the whole group, as
+/// Ctrl-C and `kill %1` are, but the witness dies if it was. Without `cat`, every signal counts as
+/// sent to this process alone.
+struct Witness {
+    /// `None` if `cat` could not be started, or has been reaped.
     cat: Option<Child>,
-    ended: Option<Instant>,
+    ended_at: Option<Instant>,
     killed_by: Option<i32>,
 }
 
-impl SignalProbe {
-    fn new() -> Self {
-        let mut cat = Command::new("cat");
-        let cat = cat
+impl Witness {
+    fn start() -> Self {
+        let cat = Command::new("cat")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn();
+
         Self {
             cat: cat.ok(),
-            ended: None,
+            ended_at: None,
             killed_by: None,
         }
     }
 
-    /// Records that a child has ended.
-    fn note(&mut self, pid: Pid, status: WaitStatus) {
-        if self
-            .cat
-            .take_if(|cat| Pid::from_child(cat) == pid)
-            .is_some()
-        {
-            (self.ended, self.killed_by) = (Some(Instant::now()), status.terminating_signal());
+    /// Records how the witness has ended, if it is the child `pid` that was just reaped.
+    fn note_exit(&mut self, pid: Pid, status: WaitStatus) {
+        if self.cat.as_ref().map(Pid::from_child) != Some(pid) {
+            return;
+        }
+
+        self.cat = None;
+        self.ended_at = Some(Instant::now());
+        self.killed_by = status.terminating_signal();
+    }
+
+    /// Starts a new witness if the old one has died, and no signal to this process has followed.
+    /// That death must not make a later signal look as if it had been sent to the group.
+    fn replace_if_killed_alone(&mut self) {
+        if self.ended_at.is_some_and(|at| at.elapsed() > LATEST_SIGNAL) {
+            *self = Self::start();
         }
     }
 
     /// The signal that has killed the witness, if one has. A new witness then takes its place.
     fn take_signal(&mut self) -> Option<i32> {
+        // The witness may be dying without having been reaped yet.
         if let Some(cat) = &mut self.cat {
-            let _ = kill_process(Pid::from_child(cat), Signal::CONT);
-            // A process with a fatal signal pending echoes nothing.
-            let (input, output) = cat.stdin.as_mut().zip(cat.stdout.as_mut())?;
-            input
-                .write_all(b"?")
-                .and_then(|()| output.read_exact(&mut [0]))
-                .err()?;
-            self.killed_by = cat.wait().ok()?.signal();
+            if echoes(cat) {
+                return None;
+            }
+            let status = cat.wait().ok()?;
+            self.killed_by = status.signal();
         }
-        mem::replace(self, Self::new()).killed_by
+
+        let signal = self.killed_by;
+        *self = Self::start();
+        signal
     }
 }
 
-impl Drop for SignalProbe {
+impl Drop for Witness {
     fn drop(&mut self) {
         if let Some(cat) = &mut self.cat {
             let _ = cat.kill().and_then(|()| cat.wait());
         }
     }
+}
+
+/// Whether `cat` still echoes a byte. A process with a fatal signal pending does not.
+fn echoes(cat: &mut Child) -> bool {
+    // A stopped `cat` would neither echo nor die.
+    let _ = kill_process(Pid::from_child(cat), Signal::CONT);
+
+    // Without the pipes, nothing shows that `cat` is dying.
+    let Some((input, output)) = cat.stdin.as_mut().zip(cat.stdout.as_mut()) else {
+        return true;
+    };
+    input.write_all(b"?").is_ok() && output.read_exact(&mut [0]).is_ok()
 }
