@@ -28,6 +28,7 @@ pub(super) fn unusable(cause: &Cause, report: &mut Report) {
     report.error(advice.check, cause, advice.text);
 }
 
+/// The advice for any cause. A cause without advice of its own gets [`NOT_RUNNING`].
 fn for_cause(cause: &Cause) -> Advice {
     match cause {
         Cause::WrongServer(problem) => for_wrong_server(problem.root()),
@@ -45,6 +46,7 @@ fn for_cause(cause: &Cause) -> Advice {
     }
 }
 
+/// The advice for a server that cannot be a node until its setup or the URL changes.
 fn for_wrong_server(problem: &WrongServer) -> Advice {
     match problem {
         WrongServer::NeedsAuthentication => Advice {
@@ -70,33 +72,43 @@ fn for_wrong_server(problem: &WrongServer) -> Advice {
     }
 }
 
+/// The advice for a server that refuses commands with the error `code`.
 fn for_refusal(code: &str) -> Advice {
-    let (check, text) = match code {
-        "CLUSTERDOWN" => return CLUSTER,
-        "BUSY" => ("reach", "Run SCRIPT KILL to end that script."),
-        "LOADING" => ("reach", "Wait until the server has loaded its data."),
-        "DENIED" => (
-            "rights",
-            "Set requirepass. On a private network, set protected-mode no.",
-        ),
-        "NOPERM" => (
-            "rights",
-            "Allow the keys ~PREFIX* and ~{PREFIX* with ACL SETUSER.",
-        ),
-        "OOM" => ("writes", "Free memory, or raise maxmemory."),
-        "MISCONF" => (
-            "writes",
-            "Repair the server's disk, or set stop-writes-on-bgsave-error no.",
-        ),
-        "NOREPLICAS" => (
-            "writes",
-            "Bring the replicas back, or set min-replicas-to-write 0.",
-        ),
-        _ => return NOT_RUNNING,
-    };
-    Advice { check, text }
+    match code {
+        "CLUSTERDOWN" => CLUSTER,
+        "BUSY" => Advice {
+            check: "reach",
+            text: "Run SCRIPT KILL to end that script.",
+        },
+        "LOADING" => Advice {
+            check: "reach",
+            text: "Wait until the server has loaded its data.",
+        },
+        "DENIED" => Advice {
+            check: "rights",
+            text: "Set requirepass. On a private network, set protected-mode no.",
+        },
+        "NOPERM" => Advice {
+            check: "rights",
+            text: "Allow the keys ~PREFIX* and ~{PREFIX* with ACL SETUSER.",
+        },
+        "OOM" => Advice {
+            check: "writes",
+            text: "Free memory, or raise maxmemory.",
+        },
+        "MISCONF" => Advice {
+            check: "writes",
+            text: "Repair the server's disk, or set stop-writes-on-bgsave-error no.",
+        },
+        "NOREPLICAS" => Advice {
+            check: "writes",
+            text: "Bring the replicas back, or set min-replicas-to-write 0.",
+        },
+        _ => NOT_RUNNING,
+    }
 }
 
+/// The advice for a node that cannot be reached, or whose primary cannot be found.
 fn for_outage(down: &Down) -> Advice {
     // A server that replies with an error has been reached, whatever its role.
     if let Some(refusal @ Cause::Refused(_)) = down.underlying().map(Cause::root) {
@@ -134,6 +146,7 @@ fn for_outage(down: &Down) -> Advice {
             text: "Wait for the failover, or have the servers announce addresses that clients can \
                    reach (cluster-announce-ip, replica-announce-ip).",
         },
+        // The other outages have no remedy of their own, but the failure behind them may.
         _ => down.underlying().map_or(NOT_RUNNING, for_cause),
     }
 }

@@ -1,7 +1,11 @@
 //! Compares the connected clients. Each client's connection name encodes its key prefix, its nodes
 //! and the settings that must agree.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use super::report::Report;
 use crate::text::counted;
@@ -12,79 +16,115 @@ const OTHER_LOCKS: &str =
 /// A client's settings, as encoded in its connection name.
 #[derive(Clone, Default)]
 pub(super) struct ClientSettings {
-    /// The digests of the key prefix and of the list of nodes.
-    prefix: String,
-    nodes: String,
+    prefix_digest: String,
+    nodes_digest: String,
     pub(super) restart_grace: Duration,
     pub(super) wait_after_cold_start: bool,
     pub(super) address_lag: Duration,
     pub(super) partitions: usize,
 }
 
+/// A setting that all clients of a lock must agree on.
+struct SharedSetting {
+    name: &'static str,
+    /// Formats a client's value.
+    value_in: fn(&ClientSettings) -> String,
+}
+
+const SHARED_SETTINGS: [SharedSetting; 4] = [
+    SharedSetting {
+        name: "restart_grace",
+        value_in: |settings| format!("{:?}", settings.restart_grace),
+    },
+    SharedSetting {
+        name: "wait_after_cold_start",
+        value_in: |settings| settings.wait_after_cold_start.to_string(),
+    },
+    SharedSetting {
+        name: "address_lag",
+        value_in: |settings| format!("{:?}", settings.address_lag),
+    },
+    SharedSetting {
+        name: "partitions",
+        value_in: |settings| settings.partitions.to_string(),
+    },
+];
+
+/// A connection of one of this crate's clients, as `CLIENT LIST` shows it.
 pub(super) struct ListedClient {
     address: String,
     /// Whether the client connects from another machine than the tool and the server.
     pub(super) is_remote: bool,
     /// Whether the client uses the database that the tool's URL names.
     has_same_db: bool,
-    pub(super) setup: ClientSettings,
+    settings: ClientSettings,
 }
 
 impl ClientSettings {
+    /// Parses a connection name; `None` if the connection is not from this crate's client.
     pub(super) fn parse(name: &str) -> Option<Self> {
         let fields: Vec<_> = name.split(':').collect();
         let ["redlock-fifo", prefix, nodes, grace, cold, lag, partitions] = fields[..] else {
             return None;
         };
+
         Some(Self {
-            prefix: prefix.to_owned(),
-            nodes: nodes.to_owned(),
+            prefix_digest: prefix.to_owned(),
+            nodes_digest: nodes.to_owned(),
             restart_grace: Duration::from_millis(grace.parse().ok()?),
             wait_after_cold_start: cold == "1",
             address_lag: Duration::from_millis(lag.parse().ok()?),
             partitions: partitions.parse().ok()?,
         })
     }
-
-    fn settings(&self) -> [(&'static str, String); 4] {
-        [
-            ("restart_grace", format!("{:?}", self.restart_grace)),
-            (
-                "wait_after_cold_start",
-                self.wait_after_cold_start.to_string(),
-            ),
-            ("address_lag", format!("{:?}", self.address_lag)),
-            ("partitions", self.partitions.to_string()),
-        ]
-    }
 }
 
 impl ListedClient {
+    /// Parses a line of `CLIENT LIST`; `None` if the connection is not from this crate's client.
+    fn parse(line: &str, own_db: i64, own_ip: Option<IpAddr>) -> Option<Self> {
+        let settings = ClientSettings::parse(field(line, "name=")?)?;
+        let is_remote = ip_of(line).is_some_and(|ip| !ip.is_loopback() && Some(ip) != own_ip);
+
+        Some(Self {
+            address: field(line, "addr=")?.to_owned(),
+            is_remote,
+            has_same_db: field(line, "db=")? == own_db.to_string(),
+            settings,
+        })
+    }
+
     /// Whether the client shares its locks with a client that has the settings `own`.
     pub(super) fn shares_locks(&self, own: &ClientSettings) -> bool {
-        self.has_same_db && self.setup.prefix == own.prefix
+        self.has_same_db && self.settings.prefix_digest == own.prefix_digest
     }
 }
 
 /// Finds this crate's clients in a reply to `CLIENT LIST`. `db` is the database in the tool's URL.
 pub(super) fn parse(list: &str, db: i64) -> Vec<ListedClient> {
-    let ip = |line| Some(field(line, "addr=")?.parse::<SocketAddr>().ok()?.ip());
-    let own = list
+    // The tool's own connection shows this machine's address as the server sees it.
+    let own_line = list
         .lines()
-        .find(|line| field(line, "name=") == Some("doctor"))
-        .and_then(ip);
-    let client = |line| {
-        Some(ListedClient {
-            address: field(line, "addr=")?.to_owned(),
-            is_remote: ip(line).is_some_and(|ip| !ip.is_loopback() && Some(ip) != own),
-            has_same_db: field(line, "db=")? == db.to_string(),
-            setup: ClientSettings::parse(field(line, "name=")?)?,
-        })
-    };
-    list.lines().filter_map(client).collect()
+        .find(|line| field(line, "name=") == Some("doctor"));
+    let own_ip = own_line.and_then(ip_of);
+
+    list.lines()
+        .filter_map(|line| ListedClient::parse(line, db, own_ip))
+        .collect()
 }
 
-/// How the connected `clients` differ from the tool's `own` settings, if they do.
+/// The value after `key` in a line of `CLIENT LIST`.
+fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {
+    line.split(' ').find_map(|field| field.strip_prefix(key))
+}
+
+/// The client's IP address in a line of `CLIENT LIST`; `None` for a Unix socket.
+fn ip_of(line: &str) -> Option<IpAddr> {
+    let address: SocketAddr = field(line, "addr=")?.parse().ok()?;
+    Some(address.ip())
+}
+
+/// The first difference between the tool's `own` settings and those of a client of the same locks.
+/// If there are clients, but none of these locks, that is the difference.
 pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Option<String> {
     if clients.is_empty() {
         return None;
@@ -93,84 +133,128 @@ pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Op
         return Some(OTHER_LOCKS.to_owned());
     };
 
-    let mut pairs = peer.setup.settings().into_iter().zip(own.settings());
-    let ((setting, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
-    Some(format!(
-        "{setting} is {theirs} for a connected client, but {ours} here"
-    ))
+    for SharedSetting { name, value_in } in SHARED_SETTINGS {
+        let theirs = value_in(&peer.settings);
+        let ours = value_in(own);
+        if theirs != ours {
+            return Some(format!(
+                "{name} is {theirs} for a connected client, but {ours} here"
+            ));
+        }
+    }
+    None
 }
 
-fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {
-    line.split(' ').find_map(|field| field.strip_prefix(key))
-}
-
-/// Compares the clients that have the same key prefix as the tool's `own` setup. Returns the setup
-/// that they use.
+/// Compares the clients of the tool's locks with each other, and with the tool's `own` settings.
+/// Returns the settings of the first of them, if there is one.
 pub(super) fn compare(
     all: &[&ListedClient],
-    own: ClientSettings,
+    own: &ClientSettings,
     report: &mut Report,
-) -> ClientSettings {
-    let (clients, elsewhere): (Vec<_>, Vec<_>) = all
-        .iter()
-        .copied()
-        .filter(|client| client.setup.prefix == own.prefix)
-        .partition(|client| client.has_same_db);
-    if !elsewhere.is_empty() {
-        let problem = format!("another database is used by {}", named(&elsewhere));
-        let advice = "Locks in different databases do not exclude each other. If those clients are \
-                      unrelated, give them another key_prefix.";
-        report.warning("clients", problem, advice);
-    }
-    let Some(first) = clients.first() else {
-        if all.is_empty() {
-            let advice = "If clients are running, they cannot reach this Redis: check their logs. \
-                          Otherwise run doctor again while they are, to compare their settings.";
-            report.note("clients", "no client is connected", advice);
-        } else {
-            let advice = "Run doctor with the clients' URL and LOCK_KEY_PREFIX.";
-            report.warning("clients", OTHER_LOCKS, advice);
-        }
-        return own;
+) -> Option<ClientSettings> {
+    check_databases(all, own, report);
+
+    let peers = select(all, |client| client.shares_locks(own));
+    let Some(first) = peers.first() else {
+        report_no_peers(all, report);
+        return None;
     };
-    let others: Vec<_> = clients
-        .iter()
-        .copied()
-        .filter(|it| it.setup.nodes != own.nodes)
-        .collect();
-    if !others.is_empty() {
-        let problem = format!("the list of nodes is different for {}", named(&others));
-        let advice = "Give all clients the same URLs, spelled alike. Clients whose majorities do not overlap can hold a lock together.";
-        report.warning("clients", problem, advice);
+
+    check_node_lists(&peers, own, report);
+    for setting in &SHARED_SETTINGS {
+        check_setting(setting, &peers, own, report);
     }
-    for (index, (setting, own)) in own.settings().into_iter().enumerate() {
-        let mut users = BTreeMap::<_, Vec<_>>::new();
-        for client in &clients {
-            users
-                .entry(client.setup.settings()[index].1.clone())
-                .or_default()
-                .push(*client);
-        }
-        let values = users
-            .iter()
-            .map(|(value, users)| format!("{value} for {}", named(users)));
-        let problem = format!("{setting} is {}", values.collect::<Vec<_>>().join(", but "));
-        if users.len() > 1 {
-            let advice =
-                "Give all clients the same value; otherwise two of them may hold a lock together.";
-            report.error("clients", problem, advice);
-        } else if !users.contains_key(&own) {
-            let advice = "Pass the same value to this tool, above all to `run`.";
-            report.note("clients", format!("{problem}, but {own} here"), advice);
-        }
-    }
-    first.setup.clone()
+    Some(first.settings.clone())
 }
 
-fn named(clients: &[&ListedClient]) -> String {
+/// Warns of clients that have the tool's key prefix, but use another database.
+fn check_databases(all: &[&ListedClient], own: &ClientSettings, report: &mut Report) {
+    let elsewhere = select(all, |client| {
+        client.settings.prefix_digest == own.prefix_digest && !client.has_same_db
+    });
+    if elsewhere.is_empty() {
+        return;
+    }
+
+    let problem = format!("another database is used by {}", summarize(&elsewhere));
+    let advice = "Locks in different databases do not exclude each other. If those clients are \
+                  unrelated, give them another key_prefix.";
+    report.warning("clients", problem, advice);
+}
+
+/// Reports that no connected client uses the tool's locks. If there are `others`, the tool was
+/// probably given the wrong URL or prefix.
+fn report_no_peers(others: &[&ListedClient], report: &mut Report) {
+    if others.is_empty() {
+        let advice = "If clients are running, they cannot reach this Redis: check their logs. \
+                      Otherwise run doctor again while they are, to compare their settings.";
+        report.note("clients", "no client is connected", advice);
+    } else {
+        let advice = "Run doctor with the clients' URL and LOCK_KEY_PREFIX.";
+        report.warning("clients", OTHER_LOCKS, advice);
+    }
+}
+
+/// Warns of the `peers` that were given other URLs than the tool.
+fn check_node_lists(peers: &[&ListedClient], own: &ClientSettings, report: &mut Report) {
+    let deviating = select(peers, |peer| peer.settings.nodes_digest != own.nodes_digest);
+    if deviating.is_empty() {
+        return;
+    }
+
+    let problem = format!(
+        "the list of nodes is different for {}",
+        summarize(&deviating)
+    );
+    let advice = "Give all clients the same URLs, spelled alike. Clients whose majorities do not \
+                  overlap can hold a lock together.";
+    report.warning("clients", problem, advice);
+}
+
+/// Reports an error if the `peers` disagree on `setting`, and a note if only the tool differs.
+fn check_setting(
+    setting: &SharedSetting,
+    peers: &[&ListedClient],
+    own: &ClientSettings,
+    report: &mut Report,
+) {
+    let SharedSetting { name, value_in } = setting;
+
+    let mut peers_by_value = BTreeMap::<String, Vec<&ListedClient>>::new();
+    for peer in peers {
+        let value = value_in(&peer.settings);
+        peers_by_value.entry(value).or_default().push(peer);
+    }
+
+    let groups: Vec<String> = peers_by_value
+        .iter()
+        .map(|(value, peers)| format!("{value} for {}", summarize(peers)))
+        .collect();
+    let problem = format!("{name} is {}", groups.join(", but "));
+
+    let own_value = value_in(own);
+    if peers_by_value.len() > 1 {
+        let advice =
+            "Give all clients the same value; otherwise two of them may hold a lock together.";
+        report.error("clients", problem, advice);
+    } else if !peers_by_value.contains_key(&own_value) {
+        let problem = format!("{problem}, but {own_value} here");
+        let advice = "Pass the same value to this tool, above all to `run`.";
+        report.note("clients", problem, advice);
+    }
+}
+
+fn select<'a>(
+    clients: &[&'a ListedClient],
+    is_selected: impl Fn(&ListedClient) -> bool,
+) -> Vec<&'a ListedClient> {
+    let clients = clients.iter().copied();
+    clients.filter(|client| is_selected(client)).collect()
+}
+
+/// Counts the connections, and gives the address of one as an example.
+fn summarize(clients: &[&ListedClient]) -> String {
+    let connections = counted(clients.len() as u64, "connection");
     let example = clients.first().map_or("", |client| &client.address);
-    format!(
-        "{} (from {example})",
-        counted(clients.len() as u64, "connection")
-    )
+    format!("{connections} (from {example})")
 }

@@ -3,7 +3,7 @@
 use std::{error::Error, process, time::Duration};
 
 use futures::future::try_join_all;
-use redlock_fifo::{Builder, FifoRedlock, unstable::disconnect};
+use redlock_fifo::{Builder, FifoRedlock, LockGuard, LockRequest, unstable::disconnect};
 use tokio::time::sleep;
 
 use super::report::Report;
@@ -11,11 +11,16 @@ use crate::args::SHUTDOWN_LIMIT;
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// Outlasts the full pause of a server that has just started or taken over.
-const FIRST_WAIT: Duration = Duration::from_secs(50);
+/// How long a step sleeps so that only a renewed lease survives it.
+const BEYOND_TTL: Duration = TTL.saturating_add(Duration::from_secs(1));
 
-/// The longest that any later step may wait for a lock.
+/// Outlasts the full pause of a server that has just started or taken over.
+const LONG_WAIT: Duration = Duration::from_secs(50);
+
+/// How long a request may wait if no pause can be in its way.
 const WAIT: Duration = Duration::from_secs(5);
+
+const NAMES_AT_ONCE: usize = 30;
 
 /// The steps, in order. Each needs the earlier ones.
 const STEPS: [&str; 5] = [
@@ -26,83 +31,87 @@ const STEPS: [&str; 5] = [
     "a reconnect",
 ];
 
-type Outcome = Result<(), Box<dyn Error>>;
+type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
+/// Runs the [`STEPS`] with two clients. Reports those that have passed, and the one that has
+/// failed.
 pub(super) async fn exercise(builder: Builder, report: &mut Report) {
     let builder = builder.wait_timeout(WAIT);
-    let (Ok(one), Ok(other)) = (builder.clone().connect_lazy(), builder.connect_lazy()) else {
+    let Ok(one) = builder.clone().connect_lazy() else {
         return;
     };
+    let Ok(other) = builder.connect_lazy() else {
+        return;
+    };
+
     let mut passed = 0;
-    let outcome = steps(&one, &other, || passed += 1).await;
+    let outcome = run_steps(&one, &other, &mut passed).await;
+
     report.exercised = STEPS[..passed].to_vec();
     if let Err(error) = outcome {
-        let advice = "Do not use this service for locks until the other findings are fixed. If there are none, \
-                      please report this output.";
-        report.error(
-            "exercise",
-            format!("{} failed: {error}", STEPS[passed]),
-            advice,
-        );
+        let problem = format!("{} failed: {error}", STEPS[passed]);
+        let advice = "Do not use this service for locks until the other findings are fixed. If \
+                      there are none, please report this output.";
+        report.error("exercise", problem, advice);
     }
+
     let _ = tokio::join!(one.shutdown(SHUTDOWN_LIMIT), other.shutdown(SHUTDOWN_LIMIT));
 }
 
-/// Calls `pass` after each of the [`STEPS`].
-async fn steps(one: &FifoRedlock, other: &FifoRedlock, mut pass: impl FnMut()) -> Outcome {
+/// Runs the [`STEPS`] until one fails, and counts those that have `passed`.
+async fn run_steps(one: &FifoRedlock, other: &FifoRedlock, passed: &mut usize) -> Outcome {
     let name = format!("redlock-fifo-doctor:{}", process::id());
-    other
-        .lock(&name, TTL)
-        .wait_timeout(FIRST_WAIT)
-        .await?
-        .release()
-        .await?;
-    let first = one.lock(&name, TTL).wait_timeout(FIRST_WAIT).await?;
-    pass();
 
-    // These share their calls, also for renewals.
-    let many = (0..30).map(|index| {
-        one.lock(format!("{name}:{index}"), TTL)
-            .wait_timeout(FIRST_WAIT)
-    });
-    let many = try_join_all(many).await?;
-    pass();
+    // A free lock, for each client.
+    lock_patiently(other, &name).await?.release().await?;
+    let first = lock_patiently(one, &name).await?;
+    *passed += 1;
 
-    expect(
-        other.try_lock(&name, TTL).await?.is_none(),
-        "two clients held the lock",
-    )?;
-    let (token, mut ticket) = (
-        first.fencing_token(),
-        other.lock(&name, TTL).enqueue().await?,
-    );
-    first.release().await?;
-    let second = ticket.acquire().await?;
-    expect(
-        second.fencing_token() > token,
-        "the fencing token did not rise",
-    )?;
-    pass();
+    // Many names. These requests share their calls, also for renewals.
+    let requests = (0..NAMES_AT_ONCE).map(|index| lock_patiently(one, &format!("{name}:{index}")));
+    let many = try_join_all(requests).await?;
+    *passed += 1;
 
-    sleep(TTL * 4 / 3).await;
-    try_join_all(many.iter().map(|guard| guard.verify())).await?;
+    // Contention.
+    let second = take_over(other, &name, first).await?;
+    *passed += 1;
+
+    // Renewal.
+    sleep(BEYOND_TTL).await;
+    try_join_all(many.iter().map(LockGuard::verify)).await?;
     second.verify().await?;
-    pass();
+    *passed += 1;
 
+    // A reconnect. A service that hides its uptime has a grace after each one.
     disconnect(other, &name);
     disconnect(one, &name);
-    sleep(TTL * 4 / 3).await;
+    sleep(BEYOND_TTL).await;
     second.release().await?;
-    // A service that hides its uptime has a grace after each reconnect.
-    one.lock(&name, TTL)
-        .wait_timeout(FIRST_WAIT)
-        .await?
-        .release()
-        .await?;
-    pass();
+    lock_patiently(one, &name).await?.release().await?;
+    *passed += 1;
+
     Ok(())
 }
 
-fn expect(holds: bool, otherwise: &str) -> Outcome {
-    if holds { Ok(()) } else { Err(otherwise.into()) }
+/// A request that waits for a pause to end.
+fn lock_patiently(client: &FifoRedlock, name: &str) -> LockRequest {
+    client.lock(name, TTL).wait_timeout(LONG_WAIT)
+}
+
+/// Checks that `waiter` is kept out while `first` is held, and that it gets the lock with a higher
+/// token when `first` is released. Returns the waiter's guard.
+async fn take_over(waiter: &FifoRedlock, name: &str, first: LockGuard) -> Outcome<LockGuard> {
+    if waiter.try_lock(name, TTL).await?.is_some() {
+        return Err("two clients held the lock".into());
+    }
+
+    let first_token = first.fencing_token();
+    let mut ticket = waiter.lock(name, TTL).enqueue().await?;
+    first.release().await?;
+
+    let second = ticket.acquire().await?;
+    if second.fencing_token() <= first_token {
+        return Err("the fencing token did not rise".into());
+    }
+    Ok(second)
 }

@@ -9,10 +9,13 @@ use super::report::Report;
 use crate::args::NodeArgs;
 
 /// How many wrong keys of one server are listed.
-const MOST: usize = 20;
+const MOST_LISTED: usize = 20;
 
-/// The type of each key, in the order of [`of`].
+/// The types of a lock's or a semaphore's four keys, in the order of [`of`].
 const TYPES: [&str; 4] = ["string", "zset", "zset", "string"];
+
+/// The reply to `PTTL` for a key without an expiry.
+const NO_EXPIRY: i64 = -1;
 
 /// Lua's numbers are exact below this.
 const COUNTER_LIMIT: u64 = (1 << 53) - 1;
@@ -23,6 +26,13 @@ pub(super) fn of(nodes: &NodeArgs, name: &str) -> Vec<String> {
     unstable::keys(&nodes.key_prefix, name)
 }
 
+/// A key on the server, and the type that the crate would give it.
+struct Key {
+    name: String,
+    expected_type: &'static str,
+}
+
+/// Checks the keys on one server.
 pub(super) struct Checker<'a> {
     pub(super) connection: MultiplexedConnection,
     pub(super) server: &'a ProbedServer,
@@ -33,132 +43,227 @@ pub(super) struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// Checks the keys of `names`, and of all names that have a key on the server.
+    /// Checks the keys of `names`, and of all names that have a key on the server. The scan ends
+    /// early once [`MOST_LISTED`] keys are wrong.
     pub(super) async fn check(&mut self, names: &[String]) -> RedisResult<()> {
-        if !self.may_access(names).await? {
+        let has_access = self.check_access(names).await?;
+        if !has_access {
             return Ok(());
         }
-        let (mut names, mut cursor) = (BTreeSet::from_iter(names.iter().cloned()), Some(0));
-        let counter = format!("{}{}", self.server.tag, self.server.shared_counter);
-        let mut wrong = self
-            .wrong_keys(Vec::from_iter(
-                self.shares_counter.then_some((counter, "string")),
-            ))
-            .await?;
-        wrong += self.wrong_keys(self.keys_of(&names)).await?;
-        while let Some(from) = cursor.filter(|_| wrong < MOST) {
-            let mut scan = cmd("SCAN");
-            scan.arg(from)
-                .arg(&["MATCH", "*:redlock-fifo:*", "COUNT", "1000"]);
-            let (next, keys): (u64, Vec<Vec<u8>>) = scan.query_async(&mut self.connection).await?;
-            let found = keys
-                .iter()
-                .filter_map(|key| self.name_of(str::from_utf8(key).ok()?));
-            let new = found.filter(|name| names.insert(name.clone())).collect();
-            wrong += self.wrong_keys(self.keys_of(&new)).await?;
-            cursor = Some(next).filter(|next| *next != 0);
+
+        let mut wrong = 0;
+        if self.shares_counter {
+            let counter = Key {
+                name: self.tagged(&self.server.shared_counter),
+                expected_type: "string",
+            };
+            wrong += self.check_keys(&[counter]).await?;
+        }
+
+        let mut checked: BTreeSet<String> = names.iter().cloned().collect();
+        wrong += self.check_names(&checked).await?;
+
+        let mut cursor = 0;
+        while wrong < MOST_LISTED {
+            let (next_cursor, mut found) = self.scan(cursor).await?;
+            found.retain(|name| !checked.contains(name));
+            wrong += self.check_names(&found).await?;
+            checked.extend(found);
+
+            if next_cursor == 0 {
+                break;
+            }
+            cursor = next_cursor;
         }
         Ok(())
     }
 
-    /// Whether the user may write the keys of `names`. Without names, a made-up one stands for all
+    /// Reports the first key that the user may not write. Returns whether there is none.
+    async fn check_access(&mut self, names: &[String]) -> RedisResult<bool> {
+        let keys = self.needed_keys(names);
+        let Some(denied) = self.first_denied(keys).await? else {
+            return Ok(true);
+        };
+
+        let problem = format!("the user may not access the key {denied}");
+        let advice = "Allow ~PREFIX* and ~{PREFIX*. If the user may lock only some names, pass \
+                      those to doctor.";
+        if names.is_empty() {
+            // The name was made up, and the user may be limited to other names on purpose.
+            self.report.warning("rights", problem, advice);
+        } else {
+            self.report.error("rights", problem, advice);
+        }
+        Ok(false)
+    }
+
+    /// All keys that a client needs to lock `names`. Without names, a made-up one stands for all
     /// under the prefix.
-    async fn may_access(&mut self, names: &[String]) -> RedisResult<bool> {
-        let example = names.is_empty().then(|| "any-name".to_owned());
+    fn needed_keys(&self, names: &[String]) -> Vec<String> {
+        let mut keys = Vec::new();
+        for name in names {
+            keys.extend(of(self.nodes, name));
+        }
+        if names.is_empty() {
+            keys.extend(of(self.nodes, "any-name"));
+        }
+
+        if let Some((term_record, _)) = &self.server.terms {
+            keys.extend_from_slice(term_record);
+        }
+        if self.shares_counter {
+            keys.push(self.server.shared_counter.clone());
+        }
+
+        keys.iter().map(|key| self.tagged(key)).collect()
+    }
+
+    /// The first of `keys` that the user may not write. This changes no key.
+    async fn first_denied(&mut self, keys: Vec<String>) -> RedisResult<Option<String>> {
         // A script must have full access to its keys, even if it does nothing.
-        let script: String = cmd("SCRIPT")
-            .arg(&["LOAD", "return 0"])
-            .query_async(&mut self.connection)
-            .await?;
-        let record = self.server.terms.iter().flat_map(|(keys, _)| keys.clone());
-        let record = record.chain(
-            self.shares_counter
-                .then(|| self.server.shared_counter.clone()),
-        );
-        for key in names
-            .iter()
-            .chain(&example)
-            .flat_map(|name| of(self.nodes, name))
-            .chain(record)
-        {
-            let key = format!("{}{key}", self.server.tag);
-            match cmd("EVALSHA")
-                .arg(&script)
-                .arg(1)
-                .arg(&key)
-                .exec_async(&mut self.connection)
-                .await
-            {
-                Err(error) if error.code() == Some("NOPERM") => {
-                    let problem = format!("the user may not access the key {key}");
-                    let advice = "Allow ~PREFIX* and ~{PREFIX*. If the user may lock only some names, pass those to doctor.";
-                    match example {
-                        Some(_) => self.report.warning("rights", problem, advice),
-                        None => self.report.error("rights", problem, advice),
-                    }
-                    return Ok(false);
-                }
-                outcome => outcome?,
+        let mut load = cmd("SCRIPT");
+        load.arg(&["LOAD", "return 0"]);
+        let hash: String = load.query_async(&mut self.connection).await?;
+
+        for key in keys {
+            let mut call = cmd("EVALSHA");
+            call.arg(&hash).arg(1).arg(&key);
+            match call.exec_async(&mut self.connection).await {
+                Ok(()) => {}
+                Err(error) if error.code() == Some("NOPERM") => return Ok(Some(key)),
+                Err(error) => return Err(error),
             }
         }
-        Ok(true)
+        Ok(None)
+    }
+
+    /// Scans one page of the server's keys. Returns the next cursor, which is 0 after the last
+    /// page, and the names that those keys belong to.
+    async fn scan(&mut self, cursor: u64) -> RedisResult<(u64, BTreeSet<String>)> {
+        let mut scan = cmd("SCAN");
+        scan.arg(cursor)
+            .arg(&["MATCH", "*:redlock-fifo:*", "COUNT", "1000"]);
+        let (next_cursor, keys): (u64, Vec<Vec<u8>>) =
+            scan.query_async(&mut self.connection).await?;
+
+        let keys = keys.iter().filter_map(|key| str::from_utf8(key).ok());
+        let names = keys.filter_map(|key| self.name_of(key)).collect();
+        Ok((next_cursor, names))
     }
 
     /// The name that `key` belongs to, if it is one of the crate's keys under the prefix.
     fn name_of(&self, key: &str) -> Option<String> {
         let key = key.strip_prefix(&self.server.tag)?;
-        let (stem, _) = key.rsplit_once(":redlock-fifo:")?;
-        let bare = stem
+        let (stem, _kind) = key.rsplit_once(":redlock-fifo:")?;
+
+        // Braces around the stem may be the crate's, or part of the name, so try both readings.
+        let unbraced = stem
             .strip_prefix('{')
-            .and_then(|stem| stem.strip_suffix('}'));
-        let name = |stem: &str| {
-            let stem = stem.strip_suffix(":redlock-fifo:permits").unwrap_or(stem);
-            Some(stem.strip_prefix(&self.nodes.key_prefix)?.to_owned())
-        };
-        let mut names = bare.into_iter().chain([stem]).filter_map(name);
-        names.find(|name| of(self.nodes, name).iter().any(|own| own == key))
+            .and_then(|rest| rest.strip_suffix('}'));
+        for stem in unbraced.into_iter().chain([stem]) {
+            let prefixed_name = stem.strip_suffix(":redlock-fifo:permits").unwrap_or(stem);
+            if let Some(name) = prefixed_name.strip_prefix(&self.nodes.key_prefix)
+                && of(self.nodes, name).iter().any(|derived| derived == key)
+            {
+                return Some(name.to_owned());
+            }
+        }
+        None
     }
 
-    /// The keys of `names` on the server, each with its type.
-    fn keys_of(&self, names: &BTreeSet<String>) -> Vec<(String, &'static str)> {
-        let keys = names.iter().flat_map(|name| of(self.nodes, name));
-        keys.map(|key| format!("{}{key}", self.server.tag))
-            .zip(TYPES.into_iter().cycle())
-            .collect()
+    /// Reports the wrong keys of the locks and semaphores `names`, and returns their number.
+    async fn check_names(&mut self, names: &BTreeSet<String>) -> RedisResult<usize> {
+        let mut keys = Vec::new();
+        for name in names {
+            // The lock's four keys are followed by the semaphore's.
+            let types = TYPES.into_iter().cycle();
+            for (key, expected_type) in of(self.nodes, name).iter().zip(types) {
+                keys.push(Key {
+                    name: self.tagged(key),
+                    expected_type,
+                });
+            }
+        }
+        self.check_keys(&keys).await
     }
 
     /// Reports the `keys` that the crate cannot have written, and returns their number.
-    async fn wrong_keys(&mut self, keys: Vec<(String, &str)>) -> RedisResult<usize> {
+    async fn check_keys(&mut self, keys: &[Key]) -> RedisResult<usize> {
         if keys.is_empty() {
             return Ok(0);
         }
-        let mut questions = pipe();
-        for (key, _) in &keys {
-            questions.cmd("TYPE").arg(key).cmd("PTTL").arg(key);
+
+        let mut queries = pipe();
+        for key in keys {
+            queries.cmd("TYPE").arg(&key.name);
+            queries.cmd("PTTL").arg(&key.name);
         }
-        let answers: Vec<(String, i64)> = questions.query_async(&mut self.connection).await?;
-        let mut wrong = Vec::new();
-        for ((key, expected), (found, ttl)) in keys.iter().zip(answers) {
-            if found != "none" && found != *expected {
-                wrong.push(format!("the key {key} is a {found}, not a {expected}"));
-            } else if found == "string" && ttl == -1 {
-                wrong.push(format!("the key {key} never expires"));
-            } else if found == "string" && key.ends_with(":redlock-fifo:seq") {
-                let value: Option<Vec<u8>> = cmd("GET")
-                    .arg(key)
-                    .query_async(&mut self.connection)
-                    .await?;
-                let number = |value: Vec<u8>| String::from_utf8(value).ok()?.parse::<u64>().ok();
-                if value.is_some_and(|value| number(value).is_none_or(|it| it >= COUNTER_LIMIT)) {
-                    wrong.push(format!("the key {key} is not a number below 2^53"));
-                }
+        let replies: Vec<(String, i64)> = queries.query_async(&mut self.connection).await?;
+
+        let mut problems = Vec::new();
+        for (key, (found_type, ttl)) in keys.iter().zip(replies) {
+            if let Some(problem) = self.problem_of(key, &found_type, ttl).await? {
+                problems.push(problem);
             }
         }
-        for problem in wrong.iter().take(MOST) {
-            let advice =
-                "If another program uses this key, set key_prefix. Otherwise delete the key.";
+
+        let advice = "If another program uses this key, set key_prefix. Otherwise delete the key.";
+        for problem in problems.iter().take(MOST_LISTED) {
             self.report.error("keys", problem, advice);
         }
-        Ok(wrong.len())
+        Ok(problems.len())
+    }
+
+    /// What is wrong with `key`, given the replies to `TYPE` and `PTTL`.
+    async fn problem_of(
+        &mut self,
+        key: &Key,
+        found_type: &str,
+        ttl: i64,
+    ) -> RedisResult<Option<String>> {
+        let Key {
+            name,
+            expected_type,
+        } = key;
+        if found_type == "none" {
+            return Ok(None);
+        }
+        if found_type != *expected_type {
+            return Ok(Some(format!(
+                "the key {name} is a {found_type}, not a {expected_type}"
+            )));
+        }
+
+        // The remaining checks are for strings alone.
+        if found_type != "string" {
+            return Ok(None);
+        }
+        if ttl == NO_EXPIRY {
+            return Ok(Some(format!("the key {name} never expires")));
+        }
+        if name.ends_with(":redlock-fifo:seq") && self.is_bad_counter(name).await? {
+            return Ok(Some(format!("the key {name} is not a number below 2^53")));
+        }
+        Ok(None)
+    }
+
+    /// Whether `key` has a value that the scripts cannot use as a counter.
+    async fn is_bad_counter(&mut self, key: &str) -> RedisResult<bool> {
+        let mut get = cmd("GET");
+        get.arg(key);
+        let value: Option<Vec<u8>> = get.query_async(&mut self.connection).await?;
+        let Some(value) = value else {
+            // The key has expired since its type was read.
+            return Ok(false);
+        };
+
+        let number = String::from_utf8_lossy(&value).parse::<u64>();
+        let is_usable = number.is_ok_and(|number| number < COUNTER_LIMIT);
+        Ok(!is_usable)
+    }
+
+    /// `key` as the server stores it: in a cluster, it has a hash tag in front.
+    fn tagged(&self, key: &str) -> String {
+        format!("{}{key}", self.server.tag)
     }
 }

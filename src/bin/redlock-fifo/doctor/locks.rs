@@ -5,7 +5,7 @@ use std::{cmp::Reverse, time::Duration};
 use futures::{StreamExt, TryStreamExt, stream};
 use redlock_fifo::{
     Builder, Error,
-    admin::{Admin, Inspection, RequestInfo},
+    admin::{Inspection, RequestInfo},
     unstable,
 };
 
@@ -22,19 +22,18 @@ const MOST_SHOWN: usize = 5;
 /// up, which they do after 12 s by default.
 const LONG_HOLD: Duration = Duration::from_secs(10);
 
+/// Adds the busiest locks to the report, or notes that they could not be read.
 pub(super) async fn examine(builder: Builder, report: &mut Report) {
-    let outcome = async {
-        let admin = unstable::observe(builder).await?;
-        find_busy_locks(&admin, report).await
-    };
-    if outcome.await.is_err() {
-        report
-            .unchecked
-            .push("the holders and waiters, which `list` could not read now");
+    let outcome = find_busy_locks(builder, report).await;
+    if outcome.is_err() {
+        report.not_checked("the holders and waiters, which `list` could not read now");
     }
 }
 
-async fn find_busy_locks(admin: &Admin, report: &mut Report) -> Result<(), Error> {
+/// Counts the locks in use, and reports those with the longest waits or the oldest holders.
+async fn find_busy_locks(builder: Builder, report: &mut Report) -> Result<(), Error> {
+    let admin = unstable::observe(builder).await?;
+
     let mut names = admin.list().await?;
     let in_use = names.len();
     names.truncate(MOST_INSPECTED);
@@ -53,9 +52,7 @@ async fn find_busy_locks(admin: &Admin, report: &mut Report) -> Result<(), Error
     report.locks_in_use = Some(in_use);
     report.busy_locks = locks;
     if in_use > MOST_INSPECTED {
-        report
-            .unchecked
-            .push("the waiters of any but the first 1,000 locks");
+        report.not_checked("the waiters of any but the first 1,000 locks");
     }
     Ok(())
 }
@@ -73,7 +70,6 @@ fn summarize(name: String, inspection: &Inspection) -> BusyLock {
 /// How long ago the oldest of `requests` was made, by its client's clock.
 fn age_of_oldest(requests: &[RequestInfo]) -> Duration {
     let oldest = requests.iter().filter_map(RequestInfo::requested_at).min();
-    oldest
-        .and_then(|made| made.elapsed().ok())
-        .unwrap_or_default()
+    let age = oldest.and_then(|requested_at| requested_at.elapsed().ok());
+    age.unwrap_or_default()
 }

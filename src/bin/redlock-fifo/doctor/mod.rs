@@ -15,10 +15,18 @@ mod server;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlock_fifo::unstable::{self, Cause, Probe, Sentinels};
+use redlock_fifo::{
+    Builder,
+    unstable::{self, Cause, Probe, Sentinels},
+};
 use tokio::time::timeout;
 
-use self::{advice::unusable, clients::ClientSettings, report::Report, server::Examined};
+use self::{
+    advice::unusable,
+    clients::{ClientSettings, ListedClient},
+    report::Report,
+    server::{Examined, Scope},
+};
 use crate::{
     args::{Doctor, NodeArgs},
     failure::{Failure, NOTHING},
@@ -30,13 +38,19 @@ use crate::{
 /// not working.
 const CLOCKS_APART: Duration = Duration::from_secs(1);
 
-/// For the other commands: says if the connected clients use other settings than the tool.
+/// Prints a warning if the connected clients use other settings than the tool. The other commands
+/// call this, so it gives up quickly and silently.
 pub(crate) async fn warn_of_disagreement(nodes: &NodeArgs) {
     let Ok(builder) = nodes.builder() else { return };
     let own = own_settings(&builder);
-    if let Ok(Some(list)) = timeout(nodes.node_timeout * 2, unstable::client_list(&builder)).await
-        && let Some(problem) = clients::disagreement(&clients::parse(&list.text, list.db), &own)
-    {
+
+    let limit = nodes.node_timeout * 2;
+    let Ok(Some(list)) = timeout(limit, unstable::client_list(&builder)).await else {
+        return;
+    };
+
+    let clients = clients::parse(&list.text, list.db);
+    if let Some(problem) = clients::disagreement(&clients, &own) {
         complain(format!(
             "warning: {problem}; set LOCK_KEY_PREFIX and the like as the service does"
         ));
@@ -44,251 +58,304 @@ pub(crate) async fn warn_of_disagreement(nodes: &NodeArgs) {
 }
 
 /// The tool's settings, in the form in which a client would show them.
-fn own_settings(builder: &redlock_fifo::Builder) -> ClientSettings {
-    ClientSettings::parse(&unstable::connection_name(builder)).unwrap_or_default()
+fn own_settings(builder: &Builder) -> ClientSettings {
+    let name = unstable::connection_name(builder);
+    ClientSettings::parse(&name).unwrap_or_default()
 }
 
+/// Checks the deployment, prints the report, and returns the exit code.
 pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure> {
-    if let Some(name) = args.names.iter().find(|it| keys::of(nodes, it).is_empty()) {
-        return Err(Failure::usage(format!("{name:?} is not a valid name")));
+    for name in &args.names {
+        if keys::of(nodes, name).is_empty() {
+            return Err(Failure::usage(format!("{name:?} is not a valid name")));
+        }
     }
+
+    let report = check_deployment(nodes, &args).await?;
+
+    let output = if args.json {
+        json::text(&report)
+    } else {
+        report.to_string()
+    };
+    // A closed pipe must not turn a problem into the exit code 0, so ignore that error.
+    let _ = print(&output);
+
+    Ok(if report.is_ok() { 0 } else { NOTHING })
+}
+
+/// Runs all checks: first those of each server alone, then the comparisons, then those of locks.
+async fn check_deployment(nodes: &NodeArgs, args: &Doctor) -> Result<Report, Failure> {
     let builder = nodes.builder()?;
     let probes = unstable::probe(&builder).await?;
     let own = own_settings(&builder);
     let mut report = Report::default();
-    let count = probes.len() / own.partitions.max(1);
-    if matches!(count, 2 | 4 | 6) {
-        let problem = format!(
-            "{count} nodes survive no more failures than {} would",
-            count - 1
-        );
-        report.warning(
-            "nodes",
-            problem,
-            "Use an odd number of independent servers.",
-        );
-    }
-    let mut servers = Vec::new();
-    let examined = join_all(
-        probes
-            .into_iter()
-            .map(|probe| examine(probe, nodes, &args, count)),
-    )
-    .await;
-    for (node, found, server) in examined {
-        report.merge(&node, found);
-        servers.extend(server);
-    }
-    let is_cold = own.wait_after_cold_start;
-    let lists = Vec::from_iter(servers.iter().filter_map(|server| server.clients.as_ref()));
-    let setup = if lists.is_empty() {
-        own
-    } else {
-        clients::compare(
-            &Vec::from_iter(lists.into_iter().flatten()),
-            own,
-            &mut report,
-        )
+
+    // Each node has one probe per partition.
+    let node_count = probes.len() / own.partitions.max(1);
+    check_node_count(node_count, &mut report);
+
+    let scope = Scope {
+        nodes,
+        names: &args.names,
+        shares_counter: node_count < 3,
     };
-    if !is_cold || !setup.wait_after_cold_start {
-        cold_starts(&servers, count, &mut report);
+    let servers = examine_all(probes, &scope, &mut report).await;
+
+    // The clients' settings decide what is safe. The tool's own stand in if no client is known.
+    let peer_settings = compare_clients(&servers, &own, &mut report);
+    let settings = peer_settings.as_ref().unwrap_or(&own);
+    if !own.wait_after_cold_start || !settings.wait_after_cold_start {
+        report_cold_starts(&servers, node_count, &mut report);
     }
-    twins(&servers, &mut report);
-    clocks(&servers, &setup, &mut report);
-    for server in &servers {
-        // Each client has a connection for each of the partitions that share this server.
-        let partitions = servers
-            .iter()
-            .filter(|other| other.is_same_server(server))
-            .count();
-        server.describe(&setup, partitions, &mut report);
-        // The exercise waits for the pause, and then shows whether locks work.
-        if !args.exercise {
-            server.report_pause(&setup, &mut report);
-        }
+    check_twins(&servers, &mut report);
+    check_clocks(&servers, settings, &mut report);
+    describe_servers(&servers, settings, args, &mut report);
+
+    if servers.is_empty() {
+        report.not_checked("everything else, because no server could be used");
+        return Ok(report);
     }
-    note_limits(&servers, &args, &mut report);
-    if !servers.is_empty() {
-        locks::examine(builder.clone(), &mut report).await;
-    }
-    if args.exercise && !servers.is_empty() {
+    note_limits(&servers, args, &mut report);
+
+    locks::examine(builder.clone(), &mut report).await;
+    if args.exercise {
         if servers.iter().any(Examined::is_paused) {
             complain("waiting for the pause to end");
         }
         exercise::exercise(builder, &mut report).await;
     }
-    // A closed pipe must not turn a problem into the exit code 0.
-    let _ = print(&if args.json {
-        json::text(&report)
-    } else {
-        report.to_string()
-    });
-    Ok(if report.is_ok() { 0 } else { NOTHING })
+    Ok(report)
 }
 
-/// Lists what no run with these arguments can check.
-fn note_limits(servers: &[Examined], args: &Doctor, report: &mut Report) {
-    if servers.is_empty() {
-        report
-            .unchecked
-            .push("everything else, because no server could be used");
-        return;
-    }
-
-    report
-        .unchecked
-        .push("whether your clients' machines can reach Redis, and their passwords");
-    if servers.iter().any(Examined::depends_on_address_lag) {
-        report
-            .unchecked
-            .push("whether the address follows a failover within address_lag");
-    }
-    if !args.exercise {
-        report
-            .unchecked
-            .push("whether real locks work; see --exercise");
+/// Warns of an even number of nodes, which needs a larger quorum than one node fewer.
+fn check_node_count(count: usize, report: &mut Report) {
+    if matches!(count, 2 | 4 | 6) {
+        let fewer = count - 1;
+        let problem = format!("{count} nodes survive no more failures than {fewer} would");
+        let advice = "Use an odd number of independent servers.";
+        report.warning("nodes", problem, advice);
     }
 }
 
-async fn examine(
-    probe: Probe,
-    nodes: &NodeArgs,
-    args: &Doctor,
-    count: usize,
-) -> (String, Report, Option<Examined>) {
-    let (
-        Probe {
-            node,
-            server,
-            sentinels,
-        },
-        mut report,
-    ) = (probe, Report::default());
-    if let Some(sentinels) = sentinels {
-        check_sentinels(sentinels, &mut report);
+/// What the checks of one node have found, in one partition.
+struct NodeOutcome {
+    node: String,
+    findings: Report,
+    /// `None` if clients cannot use the node.
+    server: Option<Examined>,
+}
+
+/// Examines all nodes at once, and returns the servers that clients can use.
+async fn examine_all(probes: Vec<Probe>, scope: &Scope<'_>, report: &mut Report) -> Vec<Examined> {
+    let examinations = probes.into_iter().map(|probe| examine_node(probe, scope));
+    let outcomes = join_all(examinations).await;
+
+    let mut servers = Vec::new();
+    for outcome in outcomes {
+        report.merge(&outcome.node, outcome.findings);
+        servers.extend(outcome.server);
     }
-    let examined = match server {
-        Ok(server) => {
-            server::examine(&node, server, nodes, &args.names, count < 3, &mut report).await
-        }
-        Err(error) => Err(error),
+    servers
+}
+
+/// Checks a node's sentinels and its server. The findings go into a report of their own, because
+/// other nodes are examined at the same time.
+async fn examine_node(probe: Probe, scope: &Scope<'_>) -> NodeOutcome {
+    let mut findings = Report::default();
+    if let Some(sentinels) = &probe.sentinels {
+        check_sentinels(sentinels, &mut findings);
+    }
+
+    let examined = match probe.server {
+        Ok(server) => server::examine(&probe.node, server, scope, &mut findings).await,
+        Err(cause) => Err(cause),
     };
-    let examined = examined
-        .inspect_err(|error| unusable(error, &mut report))
-        .ok();
-    (node, report, examined)
+    if let Err(cause) = &examined {
+        unusable(cause, &mut findings);
+    }
+
+    NodeOutcome {
+        node: probe.node,
+        findings,
+        server: examined.ok(),
+    }
 }
 
-fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
+/// Checks that a node's sentinels can fail over quickly, and that clients can rely on them.
+fn check_sentinels(sentinels: &Sentinels, report: &mut Report) {
+    check_sentinel_quorum(sentinels, report);
+
+    // Two majorities of the assumed number need not overlap if more sentinels exist.
     let Sentinels {
-        reached,
-        known,
-        assumed,
-        monitor_a_name,
-        down_after,
-        failures,
-        ..
+        reached, assumed, ..
     } = sentinels;
+    if reached > assumed {
+        let problem = format!(
+            "{reached} sentinels reply, but the URL stands for {assumed}, so a partition can cause \
+             a second holder"
+        );
+        let advice = "List all sentinels in the URL, or give their number as ?sentinel_count=…";
+        report.error("sentinel", problem, advice);
+    }
+
+    if sentinels.monitor_a_name {
+        let problem = "the sentinels monitor a host name, so each lost DNS query blocks one of \
+                       them for seconds, which can stop locks";
+        let advice = "Let the sentinels monitor IP addresses.";
+        report.warning("sentinel", problem, advice);
+    }
+
+    server::check_failover_timeout("down-after-milliseconds", sentinels.down_after, report);
+    check_missing_sentinels(sentinels, report);
+}
+
+/// Reports sentinels that could not agree on a failover, or that this could not be checked.
+fn check_sentinel_quorum(sentinels: &Sentinels, report: &mut Report) {
     if sentinels.without_quorum > 0 {
         let problem = format!(
-            "{} of {reached} sentinels reach too few others for a failover (SENTINEL CKQUORUM)",
-            sentinels.without_quorum
+            "{} of {} sentinels reach too few others for a failover (SENTINEL CKQUORUM)",
+            sentinels.without_quorum, sentinels.reached
         );
         let advice = "Let the sentinels reach each other; see sentinel announce-ip and \
                       sentinel-pass. If they have only just started, try again.";
         report.error("sentinel", problem, advice);
     } else if !sentinels.is_quorum_checked {
         let problem = "it was not checked whether the sentinels can agree on a failover";
-        report.note(
-            "sentinel",
-            problem,
-            "Run doctor as a user who may run SENTINEL CKQUORUM.",
-        );
-    }
-    if reached > assumed {
-        let problem = format!(
-            "{reached} sentinels reply, but the URL stands for {assumed}, so a partition can cause a second holder"
-        );
-        let advice = "List all sentinels in the URL, or give their number as ?sentinel_count=…";
-        report.error("sentinel", problem, advice);
-    }
-    if monitor_a_name {
-        let problem = "the sentinels monitor a host name, so each lost DNS query blocks one of them for seconds, which can stop locks";
-        report.warning(
-            "sentinel",
-            problem,
-            "Let the sentinels monitor IP addresses.",
-        );
-    }
-    server::failover_timeout("down-after-milliseconds", down_after, report);
-    for error in failures
-        .iter()
-        .filter(|it| !matches!(it, Cause::WrongServer(_)))
-    {
-        let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
-        report.warning("sentinel", error, advice);
-    }
-    if reached == known / 2 + 1 {
-        let finding =
-            format!("{reached} of {known} known sentinels reply, so locks stop if one more fails");
-        let advice = "Run at least three sentinels, and list them all. If some have stopped for good, run SENTINEL RESET on each of the others in turn. Never do that while a missing sentinel may still be running.";
-        report.warning("sentinel", finding, advice);
+        let advice = "Run doctor as a user who may run SENTINEL CKQUORUM.";
+        report.note("sentinel", problem, advice);
     }
 }
 
+/// Warns of each sentinel that is down, and if the others are only a bare majority.
+fn check_missing_sentinels(sentinels: &Sentinels, report: &mut Report) {
+    for cause in &sentinels.failures {
+        let is_down = !matches!(cause, Cause::WrongServer(_));
+        if is_down {
+            let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
+            report.warning("sentinel", cause, advice);
+        }
+    }
+
+    let Sentinels { reached, known, .. } = *sentinels;
+    let majority = known / 2 + 1;
+    if reached == majority {
+        let problem =
+            format!("{reached} of {known} known sentinels reply, so locks stop if one more fails");
+        let advice = "Run at least three sentinels, and list them all. If some have stopped for \
+                      good, run SENTINEL RESET on each of the others in turn. Never do that while \
+                      a missing sentinel may still be running.";
+        report.warning("sentinel", problem, advice);
+    }
+}
+
+/// Compares the clients of all servers. Returns their settings, if any of them uses these locks.
+fn compare_clients(
+    servers: &[Examined],
+    own: &ClientSettings,
+    report: &mut Report,
+) -> Option<ClientSettings> {
+    // If no server lists its clients, it would be wrong to report that none is connected.
+    if servers.iter().all(|server| server.clients.is_none()) {
+        return None;
+    }
+
+    let lists = servers.iter().filter_map(|server| server.clients.as_ref());
+    let clients: Vec<&ListedClient> = lists.flatten().collect();
+    clients::compare(&clients, own, report)
+}
+
 /// Reports what a restart can do without `wait_after_cold_start`, which is off for local servers.
-fn cold_starts(servers: &[Examined], nodes: usize, report: &mut Report) {
+fn report_cold_starts(servers: &[Examined], node_count: usize, report: &mut Report) {
     let problem =
         "wait_after_cold_start is off, so after a restart a new client can become a second holder";
-    let advice = "Set wait_after_cold_start(true) in all clients, and pass --wait-after-cold-start to this tool.";
+    let advice = "Set wait_after_cold_start(true) in all clients, and pass --wait-after-cold-start \
+                  to this tool.";
+
     if servers.iter().any(Examined::is_shared) {
         report.warning("nodes", problem, advice);
-    } else if nodes == 1 && servers.iter().any(Examined::stands_alone) {
+    } else if node_count == 1 && servers.iter().any(Examined::stands_alone) {
         report.note("nodes", problem, advice);
     }
 }
 
-/// Finds two nodes that lead to one server.
-fn twins(servers: &[Examined], report: &mut Report) {
+/// Reports each node that leads to the same server process as an earlier node.
+fn check_twins(servers: &[Examined], report: &mut Report) {
     for (index, server) in servers.iter().enumerate() {
-        let is_twin = |it: &&Examined| it.node != server.node && it.run_id == server.run_id;
-        if let Some(first) = servers[..index]
+        // Servers that hide their run ids cannot be told apart.
+        if server.run_id.is_none() {
+            continue;
+        }
+
+        // One node may appear several times, once for each partition.
+        let twin = servers[..index]
             .iter()
-            .find(is_twin)
-            .filter(|it| it.run_id.is_some())
-        {
-            let problem = format!("{} and {} lead to the same server", first.node, server.node);
+            .find(|earlier| earlier.node != server.node && earlier.run_id == server.run_id);
+        if let Some(twin) = twin {
+            let problem = format!("{} and {} lead to the same server", twin.node, server.node);
             let advice = "List each server once; one failure must not take two votes.";
             report.error("nodes", problem, advice);
         }
     }
 }
 
-/// Compares the clocks of all primaries and replicas. Only a difference that no round trip explains
-/// counts.
-fn clocks(servers: &[Examined], setup: &ClientSettings, report: &mut Report) {
-    let clocks = || servers.iter().flat_map(|server| &server.clocks);
-    let (Some(ahead), Some(behind)) = (
-        clocks().max_by_key(|it| it.least_lead),
-        clocks().min_by_key(|it| it.most_lead),
-    ) else {
+/// Compares the clocks of all primaries and replicas.
+fn check_clocks(servers: &[Examined], settings: &ClientSettings, report: &mut Report) {
+    let clocks = servers.iter().flat_map(|server| &server.clocks);
+    let Some(ahead) = clocks.clone().max_by_key(|clock| clock.least_lead) else {
         return;
     };
-    let apart = Duration::from_millis(
-        (ahead.least_lead - behind.most_lead)
-            .try_into()
-            .unwrap_or(0),
-    );
+    let Some(behind) = clocks.min_by_key(|clock| clock.most_lead) else {
+        return;
+    };
+
+    // Only a difference that no round trip explains counts. It is negative if the ranges overlap.
+    let millis = u64::try_from(ahead.least_lead - behind.most_lead).unwrap_or(0);
+    let difference = Duration::from_millis(millis);
     let problem = format!(
-        "the clock of {} is {apart:.1?} ahead of that of {}",
+        "the clock of {} is {difference:.1?} ahead of that of {}",
         ahead.server, behind.server
     );
-    if !setup.restart_grace.is_zero() && apart > setup.restart_grace / 2 {
-        let advice = "Synchronize the clocks. Beyond half of restart_grace, fencing tokens may go backwards.";
+
+    let grace = settings.restart_grace;
+    if !grace.is_zero() && difference > grace / 2 {
+        let advice = "Synchronize the clocks. Beyond half of restart_grace, fencing tokens may go \
+                      backwards.";
         report.error("clocks", problem, advice);
-    } else if apart > CLOCKS_APART {
+    } else if difference > CLOCKS_APART {
         let advice =
             "Synchronize the clocks gradually; a clock that jumps ahead ends leases early.";
         report.warning("clocks", problem, advice);
+    }
+}
+
+/// Lists each server, and reports what its failovers and pauses mean for clients with `settings`.
+fn describe_servers(
+    servers: &[Examined],
+    settings: &ClientSettings,
+    args: &Doctor,
+    report: &mut Report,
+) {
+    for server in servers {
+        server.check_failover_safety(settings, report);
+
+        let partitions = servers.iter().filter(|other| other.is_same_server(server));
+        server.add_facts(settings, partitions.count(), report);
+
+        // The exercise waits for the pause, and then shows whether locks work.
+        if !args.exercise {
+            server.report_pause(settings, report);
+        }
+    }
+}
+
+/// Lists what no run with these arguments can check.
+fn note_limits(servers: &[Examined], args: &Doctor, report: &mut Report) {
+    report.not_checked("whether your clients' machines can reach Redis, and their passwords");
+    if servers.iter().any(Examined::depends_on_address_lag) {
+        report.not_checked("whether the address follows a failover within address_lag");
+    }
+    if !args.exercise {
+        report.not_checked("whether real locks work; see --exercise");
     }
 }

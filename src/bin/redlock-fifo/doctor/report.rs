@@ -7,6 +7,7 @@ use serde::{Serialize, Serializer, ser::SerializeStruct};
 
 use crate::text::{counted, plain};
 
+/// The results of one run of `doctor`, or of its checks of one node.
 #[derive(Default)]
 pub(super) struct Report {
     pub(super) servers: Vec<Facts>,
@@ -17,7 +18,8 @@ pub(super) struct Report {
     /// The locks with the longest waits.
     pub(super) busy_locks: Vec<BusyLock>,
     /// What this run could not check, besides the findings that say so.
-    pub(super) unchecked: Vec<&'static str>,
+    unchecked: Vec<&'static str>,
+    /// The worst come first.
     findings: Vec<Finding>,
 }
 
@@ -49,6 +51,7 @@ pub(super) struct Facts {
     pub(super) last_failover: Option<String>,
 }
 
+/// A problem, and what to do about it.
 #[derive(Serialize, PartialEq)]
 struct Finding {
     level: Level,
@@ -97,6 +100,7 @@ impl Report {
         self.add(Level::Note, check, problem, advice);
     }
 
+    /// Adds a finding that names no node; [`merge`](Self::merge) can add that later.
     fn add(
         &mut self,
         level: Level,
@@ -113,6 +117,11 @@ impl Report {
         });
     }
 
+    /// Records something that this run could not check.
+    pub(super) fn not_checked(&mut self, subject: &'static str) {
+        self.unchecked.push(subject);
+    }
+
     /// Adds the findings of a report about `node`.
     pub(super) fn merge(&mut self, node: &str, other: Self) {
         for finding in other.findings {
@@ -123,29 +132,31 @@ impl Report {
         }
     }
 
-    /// Keeps the worst first. Partitions that share a server make the same findings, which are
-    /// listed once.
+    /// Adds a finding behind those that are at least as bad.
     fn insert(&mut self, finding: Finding) {
-        if !self.findings.contains(&finding) {
-            let place = self
-                .findings
-                .partition_point(|it| it.level <= finding.level);
-            self.findings.insert(place, finding);
+        // Partitions that share a server make the same findings, which are listed once.
+        if self.findings.contains(&finding) {
+            return;
         }
+
+        let place = self
+            .findings
+            .partition_point(|other| other.level <= finding.level);
+        self.findings.insert(place, finding);
     }
 
+    /// Whether there is no error and no warning.
     pub(super) fn is_ok(&self) -> bool {
-        self.count(Level::Error) + self.count(Level::Warning) == 0
+        self.count(Level::Error) == 0 && self.count(Level::Warning) == 0
     }
 
     fn count(&self, level: Level) -> u64 {
-        self.findings
-            .iter()
-            .filter(|finding| finding.level == level)
-            .count() as u64
+        let findings = self.findings.iter();
+        findings.filter(|finding| finding.level == level).count() as u64
     }
 }
 
+// This is written by hand because `ok` is computed.
 impl Serialize for Report {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut report = serializer.serialize_struct("Report", 7)?;
@@ -210,11 +221,8 @@ impl Display for Facts {
 
         if let Some(millis) = self.failover_pause_ms {
             let seconds = millis.div_ceil(1000);
-            write!(
-                f,
-                "  after a failover, new locks pause until all clients have checked in"
-            )?;
-            writeln!(f, ", at most {seconds} s")?;
+            let pause = "new locks pause until all clients have checked in";
+            writeln!(f, "  after a failover, {pause}, at most {seconds} s")?;
         }
         if let Some(recovery) = &self.last_failover {
             writeln!(f, "  last failover: {}", plain(recovery))?;
@@ -230,12 +238,8 @@ impl Display for BusyLock {
             write!(f, ", asked {} s ago", self.holder_asked_ms / 1000)?;
         }
         if self.waiting > 0 {
-            write!(
-                f,
-                "; {} waiting, for up to {} s",
-                self.waiting,
-                self.longest_wait_ms / 1000
-            )?;
+            let seconds = self.longest_wait_ms / 1000;
+            write!(f, "; {} waiting, for up to {seconds} s", self.waiting)?;
         }
         Ok(())
     }
@@ -243,11 +247,13 @@ impl Display for BusyLock {
 
 impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.level {
+        let level = match self.level {
             Level::Error => "error: ",
             Level::Warning => "warning: ",
             Level::Note => "note: ",
-        })?;
+        };
+        f.write_str(level)?;
+
         if let Some(node) = &self.node {
             write!(f, "{node}: ")?;
         }
