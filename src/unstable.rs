@@ -7,7 +7,9 @@ use futures::future::join_all;
 use crate::{BuildError, Builder, FifoRedlock, admin::Admin, node::probe};
 pub use crate::{
     error::{Cause, Down, Role, WrongServer},
-    node::probe::{ClientList, Probe, ProbedReplica, ProbedServer, Sentinels, keys},
+    node::probe::{
+        ClientList, Probe, ProbedReplica, ProbedServer, Sentinels, command_failure, keys,
+    },
 };
 
 /// The name that the client of `builder` would give its connections.

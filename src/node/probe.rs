@@ -127,6 +127,19 @@ pub fn keys(prefix: &str, name: &str) -> Vec<String> {
         .collect()
 }
 
+/// Why `command` has failed on a probed server. As in all of the library's errors, the cause has no
+/// text that the server may have echoed.
+pub fn command_failure(error: &redis::RedisError, command: &str) -> Cause {
+    // The server has passed the handshake. So a broken connection or a garbled reply says nothing
+    // about its setup, and `NOPERM` may concern a key.
+    let is_unavailable = error::is_forbidden(error) || error.code() == Some("ERR");
+    if is_unavailable {
+        error::missing(error, command)
+    } else {
+        error::failure(error)
+    }
+}
+
 pub(crate) async fn probe(target: Target, context: Context) -> Probe {
     let (node, discovery) = (
         target.name(context.index),

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use redis::{RedisResult, aio::MultiplexedConnection, cmd, pipe};
-use redlock_fifo::unstable::{self, ProbedServer};
+use redis::{Cmd, FromRedisValue, aio::MultiplexedConnection, cmd, pipe};
+use redlock_fifo::unstable::{self, Cause, ProbedServer, command_failure};
 
 use super::report::Report;
 use crate::args::NodeArgs;
@@ -45,7 +45,7 @@ pub(super) struct Checker<'a> {
 impl Checker<'_> {
     /// Checks the keys of `names`, and of all names that have a key on the server. The scan ends
     /// early once [`MOST_LISTED`] keys are wrong.
-    pub(super) async fn check(&mut self, names: &[String]) -> RedisResult<()> {
+    pub(super) async fn check(&mut self, names: &[String]) -> Result<(), Cause> {
         let has_access = self.check_access(names).await?;
         if !has_access {
             return Ok(());
@@ -79,7 +79,7 @@ impl Checker<'_> {
     }
 
     /// Reports the first key that the user may not write. Returns whether there is none.
-    async fn check_access(&mut self, names: &[String]) -> RedisResult<bool> {
+    async fn check_access(&mut self, names: &[String]) -> Result<bool, Cause> {
         let keys = self.needed_keys(names);
         let Some(denied) = self.first_denied(keys).await? else {
             return Ok(true);
@@ -119,11 +119,11 @@ impl Checker<'_> {
     }
 
     /// The first of `keys` that the user may not write. This changes no key.
-    async fn first_denied(&mut self, keys: Vec<String>) -> RedisResult<Option<String>> {
+    async fn first_denied(&mut self, keys: Vec<String>) -> Result<Option<String>, Cause> {
         // A script must have full access to its keys, even if it does nothing.
         let mut load = cmd("SCRIPT");
         load.arg(&["LOAD", "return 0"]);
-        let hash: String = load.query_async(&mut self.connection).await?;
+        let hash: String = self.query(&load, "script|load").await?;
 
         for key in keys {
             let mut call = cmd("EVALSHA");
@@ -131,7 +131,7 @@ impl Checker<'_> {
             match call.exec_async(&mut self.connection).await {
                 Ok(()) => {}
                 Err(error) if error.code() == Some("NOPERM") => return Ok(Some(key)),
-                Err(error) => return Err(error),
+                Err(error) => return Err(command_failure(&error, "evalsha")),
             }
         }
         Ok(None)
@@ -139,12 +139,11 @@ impl Checker<'_> {
 
     /// Scans one page of the server's keys. Returns the next cursor, which is 0 after the last
     /// page, and the names that those keys belong to.
-    async fn scan(&mut self, cursor: u64) -> RedisResult<(u64, BTreeSet<String>)> {
+    async fn scan(&mut self, cursor: u64) -> Result<(u64, BTreeSet<String>), Cause> {
         let mut scan = cmd("SCAN");
         scan.arg(cursor)
             .arg(&["MATCH", "*:redlock-fifo:*", "COUNT", "1000"]);
-        let (next_cursor, keys): (u64, Vec<Vec<u8>>) =
-            scan.query_async(&mut self.connection).await?;
+        let (next_cursor, keys): (u64, Vec<Vec<u8>>) = self.query(&scan, "scan").await?;
 
         let keys = keys.iter().filter_map(|key| str::from_utf8(key).ok());
         let names = keys.filter_map(|key| self.name_of(key)).collect();
@@ -172,7 +171,7 @@ impl Checker<'_> {
     }
 
     /// Reports the wrong keys of the locks and semaphores `names`, and returns their number.
-    async fn check_names(&mut self, names: &BTreeSet<String>) -> RedisResult<usize> {
+    async fn check_names(&mut self, names: &BTreeSet<String>) -> Result<usize, Cause> {
         let mut keys = Vec::new();
         for name in names {
             // The lock's four keys are followed by the semaphore's.
@@ -188,7 +187,7 @@ impl Checker<'_> {
     }
 
     /// Reports the `keys` that the crate cannot have written, and returns their number.
-    async fn check_keys(&mut self, keys: &[Key]) -> RedisResult<usize> {
+    async fn check_keys(&mut self, keys: &[Key]) -> Result<usize, Cause> {
         if keys.is_empty() {
             return Ok(0);
         }
@@ -198,7 +197,9 @@ impl Checker<'_> {
             queries.cmd("TYPE").arg(&key.name);
             queries.cmd("PTTL").arg(&key.name);
         }
-        let replies: Vec<(String, i64)> = queries.query_async(&mut self.connection).await?;
+        let outcome = queries.query_async(&mut self.connection).await;
+        let replies: Vec<(String, i64)> =
+            outcome.map_err(|error| command_failure(&error, "type"))?;
 
         let mut problems = Vec::new();
         for (key, (found_type, ttl)) in keys.iter().zip(replies) {
@@ -220,7 +221,7 @@ impl Checker<'_> {
         key: &Key,
         found_type: &str,
         ttl: i64,
-    ) -> RedisResult<Option<String>> {
+    ) -> Result<Option<String>, Cause> {
         let Key {
             name,
             expected_type,
@@ -248,10 +249,10 @@ impl Checker<'_> {
     }
 
     /// Whether `key` has a value that the scripts cannot use as a counter.
-    async fn is_bad_counter(&mut self, key: &str) -> RedisResult<bool> {
+    async fn is_bad_counter(&mut self, key: &str) -> Result<bool, Cause> {
         let mut get = cmd("GET");
         get.arg(key);
-        let value: Option<Vec<u8>> = get.query_async(&mut self.connection).await?;
+        let value: Option<Vec<u8>> = self.query(&get, "get").await?;
         let Some(value) = value else {
             // The key has expired since its type was read.
             return Ok(false);
@@ -260,6 +261,12 @@ impl Checker<'_> {
         let number = String::from_utf8_lossy(&value).parse::<u64>();
         let is_usable = number.is_ok_and(|number| number < COUNTER_LIMIT);
         Ok(!is_usable)
+    }
+
+    /// Runs `command`. `name` is what an ACL calls it.
+    async fn query<T: FromRedisValue>(&mut self, command: &Cmd, name: &str) -> Result<T, Cause> {
+        let outcome = command.query_async(&mut self.connection).await;
+        outcome.map_err(|error| command_failure(&error, name))
     }
 
     /// `key` as the server stores it: in a cluster, it has a hash tag in front.

@@ -1,11 +1,12 @@
 //! The checks of one primary and its replicas.
 //!
-//! A server's error text may echo a password, so only its code is reported.
+//! A server's error text may echo a password, so errors are reported only through
+//! [`command_failure`].
 
 use std::time::{Duration, Instant, SystemTime};
 
-use redis::{FromRedisValue, InfoDict, RedisError, RedisResult, aio::MultiplexedConnection, cmd};
-use redlock_fifo::unstable::{Cause, ProbedReplica, ProbedServer, WrongServer};
+use redis::{FromRedisValue, InfoDict, RedisResult, aio::MultiplexedConnection, cmd};
+use redlock_fifo::unstable::{Cause, ProbedReplica, ProbedServer, WrongServer, command_failure};
 
 use super::{
     advice::unusable,
@@ -75,8 +76,10 @@ pub(super) async fn examine(
     let mut connection = with_timeout(server.connection.clone());
     let clock = read_clock(&mut connection, &server.address)
         .await
-        .map_err(cause)?;
-    let server_info = info(&mut connection, "server").await.map_err(cause)?;
+        .map_err(|error| command_failure(&error, "time"))?;
+    let server_info = info(&mut connection, "server")
+        .await
+        .map_err(|error| command_failure(&error, "info"))?;
     let version = version(&server_info);
     let round_trip = clock.round_trip;
 
@@ -350,7 +353,8 @@ async fn list_clients(
     match reply {
         Ok(list) => Some(clients::parse(&list, server.db)),
         Err(error) => {
-            let problem = format!("the clients were not compared: {}", cause(error));
+            let cause = command_failure(&error, "client|list");
+            let problem = format!("the clients were not compared: {cause}");
             let advice = "Run doctor as a user who may run CLIENT LIST.";
             report.note("clients", problem, advice);
             None
@@ -410,8 +414,8 @@ async fn check_keys(
         shares_counter: scope.shares_counter,
     };
 
-    if let Err(error) = checker.check(scope.names).await {
-        let problem = format!("not all keys were checked: {}", cause(error));
+    if let Err(cause) = checker.check(scope.names).await {
+        let problem = format!("not all keys were checked: {cause}");
         let advice = "Run doctor as a user who may run SCAN and TYPE.";
         report.note("keys", problem, advice);
     }
@@ -652,13 +656,4 @@ async fn read_clock_once(
         most_lead,
         round_trip,
     })
-}
-
-fn cause(error: RedisError) -> Cause {
-    match error.code() {
-        Some(code) => Cause::Refused(code.chars().take_while(char::is_ascii_uppercase).collect()),
-        None if error.is_timeout() => Cause::TimedOut,
-        None if error.is_io_error() => Cause::Broken,
-        None => Cause::Garbled,
-    }
 }
