@@ -349,13 +349,15 @@ impl MemoryServer {
     ///
     /// # Errors
     ///
-    /// The message of the error reply, also for a command that memory nodes do not support.
-    pub fn command(&self, words: &[&str]) -> Result<Option<String>, &'static str> {
+    /// Returns [`CommandError`] if the server refuses the command, or memory nodes do not support
+    /// it.
+    pub fn command(&self, words: &[&str]) -> Result<Option<String>, CommandError> {
         let reply = self.memory.network.change(|state| {
             state.fleet.replicate();
             let now = state.fleet.now();
             state.fleet.access(self.index, now, words)
-        })?;
+        });
+        let reply = reply.map_err(|message| CommandError { message })?;
 
         let text = match reply {
             redis::Value::Okay => Some("OK".to_owned()),
@@ -405,6 +407,30 @@ impl fmt::Debug for MemoryServer {
             .field(&host_name(self.index))
             .finish()
     }
+}
+
+/// A memory node's error reply to a [`command`](MemoryServer::command).
+///
+/// It displays as the reply's text, which begins with a code such as `WRONGTYPE`.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_fifo::testing::MemoryDeployment;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+/// let server = MemoryDeployment::new(1).server(0);
+/// server.refuse_writes(true);
+///
+/// let error = server.command(&["DEL", "report"]).unwrap_err();
+/// assert!(error.to_string().starts_with("MISCONF"));
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct CommandError {
+    message: &'static str,
 }
 
 /// A key without the hash tag that clients put in front of it in a Redis Cluster.
