@@ -21,7 +21,7 @@ const CLUSTER_SHARDS: usize = 3;
 const SENTINELS: usize = 3;
 
 /// How clients find the primary of a [replicated](super::MemoryDeployment::replicated) deployment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Topology {
     /// A host name follows the primary, as on most managed services.
