@@ -369,13 +369,13 @@ impl MemoryServer {
 
     /// The keys of the locks and semaphores that are held or waited for on this node. Empty if
     /// nothing was left behind.
-    pub fn used(&self) -> Vec<String> {
+    pub fn keys_in_use(&self) -> Vec<String> {
         self.with_server(|server, now| locks_in_use(&server.store, now))
     }
 
     /// How many calls this node has handled, including those rejected as late. Handshakes and
     /// heartbeats do not count.
-    pub fn calls(&self) -> u64 {
+    pub fn call_count(&self) -> u64 {
         self.with_server(|server, _| server.calls)
     }
 

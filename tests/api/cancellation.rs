@@ -115,9 +115,9 @@ impl Scene {
         self.next.shutdown(TIMEOUT).await.unwrap();
         for node in self.cluster.servers() {
             assert!(
-                node.used().is_empty(),
+                node.keys_in_use().is_empty(),
                 "{case}: {node:?} still has {:?}",
-                node.used()
+                node.keys_in_use()
             );
         }
     }
@@ -476,7 +476,8 @@ async fn shutdown_called_again_waits_for_the_same_work() {
 #[tokio::test(start_paused = true)]
 async fn a_future_that_is_never_polled_sends_nothing() {
     let scene = Scene::new().await;
-    let calls = |scene: &Scene| -> u64 { scene.cluster.servers().map(|node| node.calls()).sum() };
+    let calls =
+        |scene: &Scene| -> u64 { scene.cluster.servers().map(|node| node.call_count()).sum() };
     let lock = scene.client.lock("r", TTL).wait_forever();
     let enqueue = scene.client.lock("r", TTL).enqueue();
     sleep(TTL).await;

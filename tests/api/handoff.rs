@@ -45,7 +45,7 @@ async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
     drop(head);
     // Longer than the first waiter's poll interval. This waiter does not know that it is first.
     sleep(secs(1)).await;
-    let calls = || cluster.servers().map(|node| node.calls()).sum::<u64>();
+    let calls = || cluster.servers().map(|node| node.call_count()).sum::<u64>();
     let before = calls();
     held.release().await.expect("it was held");
     sleep(millis(50)).await;

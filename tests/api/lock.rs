@@ -415,5 +415,5 @@ async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
         "{refused:?}"
     );
     settle().await;
-    assert!(cluster.servers().all(|node| node.used().is_empty()));
+    assert!(cluster.servers().all(|node| node.keys_in_use().is_empty()));
 }

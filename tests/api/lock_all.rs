@@ -23,10 +23,10 @@ async fn calls_for(count: usize) -> [u64; 2] {
             .for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
     }
     let guard = redlock.lock_all(&names, TTL).await.unwrap();
-    let waiting = cluster.server(0).calls();
+    let waiting = cluster.server(0).call_count();
     sleep(3 * TTL).await;
     guard.release().await.unwrap();
-    [waiting, cluster.server(0).calls() - waiting]
+    [waiting, cluster.server(0).call_count() - waiting]
 }
 
 #[tokio::test(start_paused = true)]
@@ -64,7 +64,7 @@ async fn nothing_is_sent_if_one_of_many_names_is_refused() {
     assert_invalid(redlock.lock_all(names, TTL).await, "empty");
     assert_invalid(redlock.semaphore("", 3).acquire(TTL).await, "empty");
     sleep(TTL).await;
-    assert!(cluster.server(0).used().is_empty());
+    assert!(cluster.server(0).keys_in_use().is_empty());
 }
 
 /// The first name is deleted while the call waits for the second. Another client retakes the second

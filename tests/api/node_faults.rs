@@ -217,11 +217,11 @@ async fn a_release_to_a_hung_node_is_repeated_about_once_a_second() {
     let guard = client(&cluster).await.lock("r", GRACE).await.unwrap();
     settle().await;
     cluster.server(0).pause();
-    let before = cluster.server(0).calls();
+    let before = cluster.server(0).call_count();
     guard.release().await.unwrap();
     sleep(secs(20)).await;
     cluster.server(0).resume();
-    let calls = cluster.server(0).calls() - before;
+    let calls = cluster.server(0).call_count() - before;
     assert!(calls <= 25, "{calls} in 20 s");
     sleep(secs(2)).await;
     assert_eq!(cluster.server(0).get("r"), None);

@@ -211,5 +211,5 @@ async fn connect(cluster: &MemoryDeployment) -> FifoRedlock {
 fn assert_no_residue(cluster: &MemoryDeployment) {
     cluster
         .servers()
-        .for_each(|node| assert_eq!(node.used(), [""; 0]));
+        .for_each(|node| assert_eq!(node.keys_in_use(), [""; 0]));
 }

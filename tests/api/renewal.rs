@@ -108,9 +108,9 @@ async fn l6_idle_leases_stay_valid_and_take_no_more_calls() {
     let cluster = nodes(&[2, 20, 50]);
     let guards = held(&client(&cluster).await, 200, 10_000).await;
     sleep(TTL).await;
-    let before = cluster.server(0).calls();
+    let before = cluster.server(0).call_count();
     sleep(3 * TTL).await;
-    let calls = cluster.server(0).calls() - before;
+    let calls = cluster.server(0).call_count() - before;
     assert!(calls <= 3 * 10, "{calls} calls in 9 rounds");
     for guard in &guards {
         let left = cluster

@@ -406,6 +406,6 @@ async fn c1_nothing_is_left_on_a_node_that_comes_up_during_a_request() {
     redlock.shutdown(TIMEOUT).await.unwrap();
     sleep(secs(2)).await;
     for node in cluster.servers() {
-        assert_eq!(node.used(), Vec::<String>::new(), "{node:?}: C1, C3");
+        assert_eq!(node.keys_in_use(), Vec::<String>::new(), "{node:?}: C1, C3");
     }
 }

@@ -75,7 +75,7 @@ pub(crate) fn assert_invalid<T>(outcome: Result<T, Error>, reason: &str) {
 
 /// How many calls all nodes have handled.
 pub(crate) fn calls(cluster: &MemoryDeployment) -> u64 {
-    cluster.servers().map(|node| node.calls()).sum()
+    cluster.servers().map(|node| node.call_count()).sum()
 }
 
 /// Shuts the clients down, and asserts that nothing is left on the nodes.
@@ -84,7 +84,7 @@ pub(crate) async fn assert_no_residue(cluster: &MemoryDeployment, clients: &[&Fi
         client.shutdown(TIMEOUT).await.unwrap();
     }
     for node in cluster.servers() {
-        assert_eq!(node.used(), [""; 0], "{node:?}");
+        assert_eq!(node.keys_in_use(), [""; 0], "{node:?}");
     }
 }
 

@@ -273,7 +273,7 @@ async fn c3_shutdown_leaves_nothing_behind_a_crowd_that_comes_and_goes() {
         task.await.unwrap();
     }
     redlock.shutdown(TIMEOUT).await.unwrap();
-    let left: Vec<_> = cluster.servers().map(|node| node.used()).collect();
+    let left: Vec<_> = cluster.servers().map(|node| node.keys_in_use()).collect();
     assert!(left.iter().all(Vec::is_empty), "{left:?}");
 }
 

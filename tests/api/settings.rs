@@ -153,7 +153,7 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
     ] {
         assert_invalid(client.lock("r", ttl).await, reason);
     }
-    assert!(cluster.servers().all(|node| node.calls() == 0));
+    assert!(cluster.servers().all(|node| node.call_count() == 0));
     assert!(client.lock("x".repeat(16 * 1024), TTL).await.is_ok());
 }
 

@@ -102,7 +102,7 @@ async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
     let refused = one.lock("r", millis(100)).await; // The ttl is below the round trip.
     assert!(matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. })));
     sleep(millis(1000)).await;
-    assert!(cluster.servers().all(|node| node.used().is_empty()));
+    assert!(cluster.servers().all(|node| node.keys_in_use().is_empty()));
     let start = Instant::now();
     one.shutdown(TIMEOUT).await.unwrap();
     assert!(start.elapsed() < millis(3000), "took {:?}", start.elapsed());
@@ -232,7 +232,7 @@ async fn c3_a_node_that_was_never_reached_confirms_no_release() {
     let redlock = client(&cluster).await;
     drop(redlock.lock("r", TTL).await.unwrap());
     redlock.shutdown(TTL).await.unwrap();
-    assert_eq!(cluster.server(1).used(), [""; 0]);
+    assert_eq!(cluster.server(1).keys_in_use(), [""; 0]);
 }
 
 /// One silent node must not delay the shutdown for a whole lease.
@@ -265,7 +265,7 @@ async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
     let release = tokio::spawn(guard.release());
     tokio::task::yield_now().await;
     client.shutdown(TIMEOUT).await.unwrap();
-    assert!(nodes().all(|node| node.used().is_empty()));
+    assert!(nodes().all(|node| node.keys_in_use().is_empty()));
     release.await.unwrap().unwrap();
 }
 

@@ -93,7 +93,7 @@ async fn assert_recovers(cluster: &MemoryDeployment, client: &FifoRedlock) {
         health.is_ready() && health.nodes().iter().all(|it| it.problem().is_none()),
         "{health}"
     );
-    assert!(cluster.servers().all(|node| node.used().is_empty()));
+    assert!(cluster.servers().all(|node| node.keys_in_use().is_empty()));
 }
 
 #[tokio::test(start_paused = true)]
