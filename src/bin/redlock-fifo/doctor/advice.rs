@@ -59,7 +59,7 @@ fn for_wrong_server(problem: &WrongServer) -> Advice {
         },
         WrongServer::MissingRights(_) => Advice {
             check: "rights",
-            text: "Allow it with ACL SETUSER. The manual lists all commands.",
+            text: "Allow it with ACL SETUSER. The manual's page \"Deploying\" lists all commands.",
         },
         WrongServer::Tls(_) => Advice {
             check: "tls",
@@ -67,7 +67,8 @@ fn for_wrong_server(problem: &WrongServer) -> Advice {
         },
         _ => Advice {
             check: "server",
-            text: "Change that. The manual lists the servers and URLs that work.",
+            text: "Check the URL, including its database number and the name of a Sentinel service. \
+                   The manual's page \"Deploying\" lists the servers and URLs that work.",
         },
     }
 }

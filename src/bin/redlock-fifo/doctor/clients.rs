@@ -160,6 +160,7 @@ pub(super) fn compare(
         return None;
     };
 
+    check_prefixes(all, own, report);
     check_node_lists(&peers, own, report);
     for setting in &SHARED_SETTINGS {
         check_setting(setting, &peers, own, report);
@@ -180,6 +181,22 @@ fn check_databases(all: &[&ListedClient], own: &ClientSettings, report: &mut Rep
     let advice = "Locks in different databases do not exclude each other. If those clients are \
                   unrelated, give them another key_prefix.";
     report.warning("clients", problem, advice);
+}
+
+/// Notes the clients that have another key prefix. They may be another service's, so that is no
+/// warning.
+fn check_prefixes(all: &[&ListedClient], own: &ClientSettings, report: &mut Report) {
+    let others = select(all, |client| {
+        client.settings.prefix_digest != own.prefix_digest
+    });
+    if others.is_empty() {
+        return;
+    }
+
+    let problem = format!("another key_prefix is used by {}", summarize(&others));
+    let advice = "Locks with different prefixes do not exclude each other. If those clients belong \
+                  to the same service, give them the same key_prefix.";
+    report.note("clients", problem, advice);
 }
 
 /// Reports that no connected client uses the tool's locks. If there are `others`, the tool was

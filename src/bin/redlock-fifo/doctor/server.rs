@@ -281,7 +281,7 @@ fn check_replicated_group(server: &ProbedServer, report: &mut Report) {
         let problem = "the server has had a replica or a backup by --rdb, so its clients allow for \
                        a failover and depend on DNS";
         let advice = "Attach a replica if one is missing. To make it a lone server again, see \
-                      \"After a backup\" in the manual's \"Which Redis?\".";
+                      \"After a backup\" in the manual's \"Deploying\".";
         report.warning("replication", problem, advice);
     } else if !is_in_cluster {
         let problem = "the server is in a replicated group, but has no replica";
