@@ -64,20 +64,19 @@ async fn main() -> anyhow::Result<()> {
     stop_signal.await;
     info!("stopping");
     let limit = app.settings.shutdown_timeout;
-    let began = Instant::now();
+    let deadline = Instant::now() + limit;
 
     // First finish the requests in flight. `shutdown` would fail those that still wait for a lock.
     app.stopping.cancel();
-    match timeout_at(began + limit * 2 / 3, server).await {
+    match timeout_at(deadline - limit / 3, server).await {
         Ok(outcome) => outcome??,
         Err(_) => warn!("some requests are still in flight"),
     }
 
     // Then wait for all work under a lock, including the jobs, and say goodbye to Redis. A failover
     // would otherwise wait half a minute for this process.
-    app.redlock
-        .shutdown(limit.saturating_sub(began.elapsed()))
-        .await?;
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    app.redlock.shutdown(time_left).await?;
     info!("stopped");
     Ok(())
 }

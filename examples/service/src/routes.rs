@@ -30,9 +30,8 @@ async fn top_up(
     State(app): State<App>,
     Path((account, cents)): Path<(u32, u32)>,
 ) -> Result<String, Failure> {
-    let request = app
-        .redlock
-        .lock(format!("account:{account}"), app.settings.lock_ttl);
+    let name = format!("account:{account}");
+    let request = app.redlock.lock(name, app.settings.lock_ttl);
 
     // Dropping the request gives up its place in the queue. That also happens if the caller hangs
     // up, because axum then drops this whole future.
@@ -49,10 +48,11 @@ async fn top_up(
 
     // A payment must not stop halfway if the caller hangs up, so it gets a task of its own.
     let work = guard.run(move |lease| pay(app.store, lease, account, cents));
-    let finished = tokio::spawn(work).await.map_err(unfinished)?;
+    let finished = tokio::spawn(work).await;
+    let finished = finished.map_err(|panic| unfinished(account, cents, panic))?;
 
     // The outer result says whether the lease lasted, and the inner one is the work's own.
-    let paid = finished.map_err(unfinished)?;
+    let paid = finished.map_err(|lost| unfinished(account, cents, lost))?;
     let balance = paid?;
     Ok(format!("{balance}\n"))
 }
@@ -74,10 +74,8 @@ async fn pay(store: Store, lease: Lease, account: u32, cents: u32) -> Result<i64
     charge_card(cents).await?;
 
     let balance = balance + i64::from(cents);
-    store
-        .set_balance(account, balance, token)
-        .await
-        .map_err(unfinished)?;
+    let stored = store.set_balance(account, balance, token).await;
+    stored.map_err(|error| unfinished(account, cents, error))?;
     Ok(balance)
 }
 
@@ -98,8 +96,9 @@ enum Failure {
     Unfinished,
 }
 
-fn unfinished(error: impl std::fmt::Display) -> Failure {
-    error!(%error, "a card may have been charged without a credit");
+/// Logs a payment that somebody has to reconcile.
+fn unfinished(account: u32, cents: u32, error: impl std::fmt::Display) -> Failure {
+    error!(account, cents, %error, "a card may have been charged without a credit");
     Failure::Unfinished
 }
 

@@ -5,7 +5,7 @@
 //! | `LOCK_NODES` | nodes in memory | the URL of your Redis |
 //! | `LOCK_RESTART_GRACE` | `30s` | set `0s` in CI and Compose, or a new Redis grants no lock for 30 s |
 //! | other `LOCK_…` | | the other keys of `redlock_fifo::Config`, such as `LOCK_PASSWORD` |
-//! | `LOCK_TTL` | `10s` | how long a crashed replica blocks an account |
+//! | `TTL` | `10s` | how long a crashed replica blocks an account |
 //! | `LISTEN` | `127.0.0.1:3000` | the address to serve on |
 //! | `DATABASE` | in memory | an SQLite file, which all replicas must share |
 //! | `TICK` | `60s` | the interval between two reports |
@@ -16,9 +16,6 @@ use std::{env, time::Duration};
 use anyhow::{Context, ensure};
 use redlock_fifo::{Builder, Config, FifoRedlock, testing::MemoryDeployment};
 use tracing::warn;
-
-/// The one variable that begins with `LOCK_`, but is the service's own.
-const LOCK_TTL: &str = "LOCK_TTL";
 
 pub struct Settings {
     pub listen: String,
@@ -33,7 +30,7 @@ impl Settings {
         Ok(Self {
             listen: text("LISTEN", "127.0.0.1:3000"),
             database: text("DATABASE", ":memory:"),
-            lock_ttl: duration(LOCK_TTL, "10s")?,
+            lock_ttl: duration("TTL", "10s")?,
             tick: duration("TICK", "60s")?,
             shutdown_timeout: duration("SHUTDOWN_TIMEOUT", "9s")?,
         })
@@ -42,22 +39,16 @@ impl Settings {
 
 /// A builder with the settings in the `LOCK_…` variables. The tool `redlock-fifo` reads them too.
 pub fn lock_builder() -> anyhow::Result<Builder> {
-    // `Config` refuses unknown keys, so that a typo does not go unnoticed.
-    let is_for_library = |name: &str| name.starts_with("LOCK_") && name != LOCK_TTL;
-    let variables: Vec<_> = env::vars()
-        .filter(|(name, _)| is_for_library(name))
-        .collect();
-
     // Delete this in a real service: a missing URL must be an error there.
-    if variables.is_empty() {
+    if !env::vars().any(|(name, _)| name.starts_with("LOCK_")) {
         warn!("LOCK_NODES is not set, so the locks are in memory, and exclude no other process");
         return Ok(FifoRedlock::builder().memory(&MemoryDeployment::new(1)));
     }
 
-    let config = envy::prefixed("LOCK_").from_iter::<_, Config>(variables);
-    Ok(config
-        .context("a LOCK_… variable is missing or wrong")?
-        .into())
+    // `Config` refuses unknown keys, so that a typo does not go unnoticed.
+    let config = envy::prefixed("LOCK_").from_env::<Config>();
+    let config = config.context("a LOCK_… variable is missing or wrong")?;
+    Ok(config.into())
 }
 
 fn text(name: &str, default: &str) -> String {

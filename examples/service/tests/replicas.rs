@@ -148,7 +148,7 @@ async fn three_replicas_get_through_a_failover_and_a_rolling_restart() {
     let variables = [
         ("LOCK_NODES", url.as_str()),
         ("LOCK_RESTART_GRACE", "8s"),
-        ("LOCK_TTL", "5s"),
+        ("TTL", "5s"),
         ("TICK", "300ms"),
         ("DATABASE", database.to_str().unwrap()),
     ];
