@@ -214,7 +214,9 @@ impl Store {
     /// `GETRANGE key 0 last`: the bytes up to and including the index `last`.
     fn getrange(&self, now: i64, key: &str, last: &str) -> Outcome {
         let text = self.get(now, key)?.unwrap_or_default();
-        let length = integer(last)? as usize + 1;
+        let last =
+            usize::try_from(integer(last)?).map_err(|_| "ERR a negative index is not imitated")?;
+        let length = last.saturating_add(1);
         Ok(Value::BulkString(text.bytes().take(length).collect()))
     }
 
