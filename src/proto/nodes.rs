@@ -468,8 +468,10 @@ impl Nodes {
 
     /// Whether a node's `incarnation` belongs to a new deployment.
     fn is_newly_deployed(&self, index: NodeIndex, incarnation: Incarnation) -> bool {
-        let (Some(deployed_at), Some(contact)) = (self.deployed_at, self.first_contacts[index])
-        else {
+        let Some(deployed_at) = self.deployed_at else {
+            return false;
+        };
+        let Some(contact) = self.first_contacts[index] else {
             return false;
         };
 

@@ -160,7 +160,7 @@ impl Request {
 
     /// Reports a renewal if a reply has advanced the lease from `was_valid_until`.
     fn note_renewal(&mut self, was_valid_until: Option<Time>, cx: Cx<'_>) {
-        let (Some(old_end), Some(new_end)) = (was_valid_until, self.valid_until(cx.now)) else {
+        let Some((old_end, new_end)) = was_valid_until.zip(self.valid_until(cx.now)) else {
             return;
         };
         let Some(lease) = self.lease_mut() else {

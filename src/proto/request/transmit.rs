@@ -49,8 +49,8 @@ impl Durations {
                 Some(self.ttl.max(self.waiter_ttl + self.handoff_ttl))
             }
         };
-        let remains_until =
-            lifetime.map(|lifetime| runs_until.plus(timing.by_a_slow_clock(lifetime)));
+        let lifetime = lifetime.map(|lifetime| timing.by_a_slow_clock(lifetime));
+        let remains_until = lifetime.map(|lifetime| runs_until.plus(lifetime));
 
         Deadlines {
             runs_until,
