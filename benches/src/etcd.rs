@@ -13,8 +13,19 @@ use crate::Result;
 /// 3600 s as a varint. The lease outlasts the run, so it needs no keep-alive.
 const LEASE_TTL: [u8; 2] = [0x90, 0x1c];
 
+/// A gRPC message follows a compression flag of one byte and a length of four.
+const FRAME_HEADER: usize = 5;
+
+/// Protocol Buffers' wire types, which are the low three bits of a field's tag.
+const VARINT: u8 = 0;
+const LENGTH_DELIMITED: u8 = 2;
+
+/// The bit that says that a varint has another byte.
+const CONTINUES: u8 = 0x80;
+
 pub struct Etcd {
     connection: SendRequest<Bytes>,
+    /// The lease's id, as a varint.
     lease: Vec<u8>,
 }
 
@@ -24,92 +35,110 @@ impl Etcd {
         stream.set_nodelay(true)?;
         let (connection, driver) = h2::client::handshake(stream).await?;
         tokio::spawn(driver);
-        let mut etcd = Self {
-            connection,
-            lease: Vec::new(),
-        };
-        let grant = etcd
-            .call("etcdserverpb.Lease/LeaseGrant", varint(1, &LEASE_TTL))
-            .await?;
-        etcd.lease = field(&grant, 2)?.to_vec();
-        Ok(etcd)
+
+        let request = varint_field(1, &LEASE_TTL);
+        let reply = call(&connection, "etcdserverpb.Lease/LeaseGrant", request).await?;
+        let lease = find_field(&reply, 2)?.to_vec();
+
+        Ok(Self { connection, lease })
     }
 
     /// Waits for the lock, and returns the key that unlocks it.
     pub async fn lock(&self, name: &str) -> Result<Vec<u8>> {
-        let request = [short_bytes(1, name.as_bytes()), varint(2, &self.lease)].concat();
-        Ok(field(&self.call("v3lockpb.Lock/Lock", request).await?, 2)?.to_vec())
+        let mut request = bytes_field(1, name.as_bytes());
+        request.extend(varint_field(2, &self.lease));
+
+        let reply = call(&self.connection, "v3lockpb.Lock/Lock", request).await?;
+        let key = find_field(&reply, 2)?;
+        Ok(key.to_vec())
     }
 
     pub async fn unlock(&self, key: &[u8]) -> Result<()> {
-        self.call("v3lockpb.Lock/Unlock", short_bytes(1, key))
-            .await
-            .map(drop)
+        let request = bytes_field(1, key);
+        call(&self.connection, "v3lockpb.Lock/Unlock", request).await?;
+        Ok(())
     }
 
     pub async fn is_leader(&self) -> Result<bool> {
-        let status = self
-            .call("etcdserverpb.Maintenance/Status", Vec::new())
-            .await?;
-        let (member, leader) = (field(field(&status, 1)?, 2)?, field(&status, 4)?);
-        Ok(member == leader)
-    }
+        let method = "etcdserverpb.Maintenance/Status";
+        let reply = call(&self.connection, method, Vec::new()).await?;
 
-    async fn call(&self, method: &str, message: Vec<u8>) -> Result<Vec<u8>> {
-        let request = http::Request::post(format!("http://etcd/{method}"));
-        let request = request
-            .header("content-type", "application/grpc")
-            .header("te", "trailers");
-        // A gRPC message follows a compression flag and its length.
-        let frame = [
-            &[0][..],
-            &u32::try_from(message.len())?.to_be_bytes(),
-            &message,
-        ]
-        .concat();
-        let mut connection = self.connection.clone().ready().await?;
-        let (response, mut stream) = connection.send_request(request.body(())?, false)?;
-        stream.send_data(frame.into(), true)?;
-
-        let (head, mut body) = response.await?.into_parts();
-        let mut frame = Vec::new();
-        while let Some(data) = body.data().await.transpose()? {
-            body.flow_control().release_capacity(data.len())?;
-            frame.extend(data);
-        }
-        let trailers = body.trailers().await?.unwrap_or(head.headers);
-        match (trailers.get("grpc-status"), frame.get(5..)) {
-            (Some(status), Some(message)) if status == "0" => Ok(message.to_vec()),
-            _ => Err(format!("{method}: {trailers:?}").into()),
-        }
+        let header = find_field(&reply, 1)?;
+        let member_id = find_field(header, 2)?;
+        let leader_id = find_field(&reply, 4)?;
+        Ok(member_id == leader_id)
     }
 }
 
-fn varint(number: u8, encoded: &[u8]) -> Vec<u8> {
-    [&[number << 3], encoded].concat()
+/// Makes one gRPC call, and returns the reply's message.
+async fn call(connection: &SendRequest<Bytes>, method: &str, message: Vec<u8>) -> Result<Vec<u8>> {
+    let request = http::Request::post(format!("http://etcd/{method}"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(())?;
+    let mut frame = vec![0];
+    frame.extend(u32::try_from(message.len())?.to_be_bytes());
+    frame.extend(message);
+
+    let mut connection = connection.clone().ready().await?;
+    let (response, mut stream) = connection.send_request(request, false)?;
+    stream.send_data(frame.into(), true)?;
+
+    let (head, mut body) = response.await?.into_parts();
+    let mut frame = Vec::new();
+    while let Some(data) = body.data().await.transpose()? {
+        body.flow_control().release_capacity(data.len())?;
+        frame.extend(data);
+    }
+
+    // A reply without a body has its status in the headers.
+    let trailers = body.trailers().await?.unwrap_or(head.headers);
+    let is_success = trailers
+        .get("grpc-status")
+        .is_some_and(|status| status == "0");
+    if !is_success || frame.len() < FRAME_HEADER {
+        return Err(format!("{method}: {trailers:?}").into());
+    }
+    Ok(frame.split_off(FRAME_HEADER))
 }
 
-fn short_bytes(number: u8, bytes: &[u8]) -> Vec<u8> {
-    assert!(bytes.len() < 0x80, "the length must fit into one byte");
-    [&[number << 3 | 2, bytes.len() as u8], bytes].concat()
+fn varint_field(number: u8, encoded: &[u8]) -> Vec<u8> {
+    [&[number << 3 | VARINT], encoded].concat()
+}
+
+fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
+    assert!(
+        bytes.len() < CONTINUES.into(),
+        "the length must fit into one byte"
+    );
+    [&[number << 3 | LENGTH_DELIMITED, bytes.len() as u8], bytes].concat()
 }
 
 /// Finds a field among varints and short byte strings. A varint stays encoded.
-fn field(mut message: &[u8], number: u8) -> Result<&[u8]> {
+fn find_field(mut message: &[u8], number: u8) -> Result<&[u8]> {
     while let [tag, rest @ ..] = message {
-        let value_and_rest = match (tag & 7, rest) {
-            (0, _) => rest
-                .iter()
-                .position(|byte| *byte < 0x80)
-                .map(|last| rest.split_at(last + 1)),
-            (2, [length @ ..0x80, rest @ ..]) => rest.split_at_checked(usize::from(*length)),
-            _ => None,
+        let Some((value, rest)) = split_value(tag & 7, rest) else {
+            return Err("etcd's reply has an unexpected form".into());
         };
-        let (value, rest) = value_and_rest.ok_or("etcd's answer has an unexpected form")?;
+
         if tag >> 3 == number {
             return Ok(value);
         }
         message = rest;
     }
-    Err(format!("etcd's answer has no field {number}").into())
+    Err(format!("etcd's reply has no field {number}").into())
+}
+
+/// Splits `bytes` into the value at its start, and the rest.
+fn split_value(wire_type: u8, bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    match (wire_type, bytes) {
+        (VARINT, _) => {
+            let last = bytes.iter().position(|&byte| byte < CONTINUES)?;
+            Some(bytes.split_at(last + 1))
+        }
+        (LENGTH_DELIMITED, [length @ ..CONTINUES, rest @ ..]) => {
+            rest.split_at_checked(usize::from(*length))
+        }
+        _ => None,
+    }
 }

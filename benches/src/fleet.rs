@@ -1,105 +1,100 @@
-//! What many clients cost a primary with a replica, and how they get through a failover.
+//! Many clients of one deployment, and what a failover does to their locks.
 
 use std::time::Duration;
 
 use redlock_fifo::FifoRedlock;
-use test_support::Server;
-use tokio::{
-    task::JoinSet,
-    time::{Instant, interval_at, sleep},
-};
+use test_support::{Server, cluster::Cluster, sentinel::Group};
+use tokio::time::sleep;
 
 use crate::{
     Result,
-    client::TTL,
-    recovery::{COLUMNS, Fleet, MATURE},
-    servers::Pair,
-    workloads::section,
+    client::{TTL, url},
+    pair::Pair,
+    report::{kept_or_lost, time},
+    traffic::{Route, Traffic},
 };
 
-/// How often an active client takes a lock.
-const PERIOD: Duration = Duration::from_secs(10);
+/// How many clients wait for the lock that is held through the failover.
+pub const WAITERS: usize = 3;
 
-const MEASURED: Duration = Duration::from_secs(20);
+/// How many clients take the busy names.
+pub const BUSY_CLIENTS: usize = 3;
 
-/// The counters in `INFO` for the table's columns.
-const COUNTERS: [&str; 3] = [
-    "total_commands_processed",
-    "total_connections_received",
-    "master_repl_offset",
-];
+/// After this long, a term knows all its clients, and those that take no locks are idle.
+pub const MATURE: Duration = Duration::from_secs(48);
 
-pub async fn fleet() -> Result<String> {
-    let (mut rows, mut failover) = (Vec::new(), String::new());
-    for size in [1, 100, 1000] {
-        let pair = Pair::start();
-        pair.attached().await?;
-        let fleet = Fleet::of_pair(&pair, size as usize).await?;
-        sleep(MATURE).await;
-        rows.push(format!(
-            "{size} | idle | {}",
-            per_second(&pair.primary).await?
-        ));
-        let mut work = JoinSet::new();
-        for (index, client) in (0..).zip(&fleet.clients) {
-            work.spawn(take_locks(client.clone(), index, PERIOD * index / size));
-        }
-        sleep(PERIOD).await;
-        rows.push(format!(
-            "{size} | active | {}",
-            per_second(&pair.primary).await?
-        ));
-        if size == 1000 {
-            failover = fleet.measure("`FAILOVER`", pair.hand_over()).await?;
-        }
+/// How long the traffic goes on after a failover. A vote that nobody releases would last for a ttl.
+pub const AFTERMATH: Duration = Duration::from_secs(12);
+
+/// The columns that [`Fleet::measure`] fills.
+pub const COLUMNS: &str =
+    "event | a plain client | a fresh name | busy names | the lease | the waiters' order";
+
+pub struct Fleet {
+    pub clients: Vec<FifoRedlock>,
+    pub route: Route,
+}
+
+impl Fleet {
+    pub async fn of_pair(pair: &Pair, size: usize) -> Result<Self> {
+        let port = pair.address.port;
+        Self::connect(&url(port), size, Route::Address { port }).await
     }
-    let about = format!(
-        "Per second, on a primary with a replica behind an address. An active client takes a lock every {PERIOD:?}. \
-         Commands include `INFO` and those inside scripts."
-    );
-    let load = section(
-        "A fleet",
-        &about,
-        "clients | state | commands | new connections | replicated bytes",
-        &rows,
-    );
-    let about = "The same traffic as in the table of recoveries runs beside these clients.";
-    Ok(load
-        + &section(
-            "A failover with 1,000 active clients",
-            about,
-            COLUMNS,
-            &[failover],
+
+    pub async fn of_group(group: &Group, size: usize) -> Result<Self> {
+        let port = group.sentinels[0].port();
+        Self::connect(&group.url(), size, Route::Sentinel { port }).await
+    }
+
+    pub async fn of_cluster(cluster: &Cluster, size: usize) -> Result<Self> {
+        let ports = cluster.members().map(Server::port).collect();
+        // The record's hash tag puts this key into the locks' hash slot.
+        let key = format!("{}:plain", cluster.record());
+
+        let url = cluster.shards[0].primary.url();
+        Self::connect(&url, size, Route::Cluster { ports, key }).await
+    }
+
+    async fn connect(url: &str, size: usize, route: Route) -> Result<Self> {
+        let mut clients = Vec::new();
+        for _ in 0..size {
+            clients.push(FifoRedlock::connect(url).await?);
+        }
+        Ok(Self { clients, route })
+    }
+
+    /// Plays `event`, which ends when the new primary is reachable. Returns a row of [`COLUMNS`].
+    pub async fn measure(
+        &self,
+        name: &str,
+        event: impl Future<Output = Result<()>>,
+    ) -> Result<String> {
+        let holder = self.clients[0].lock("held", TTL).await?;
+        let mut waiters = Vec::new();
+        for client in &self.clients[1..=WAITERS] {
+            let mut ticket = client.lock("held", TTL).wait_forever().enqueue().await?;
+            let token = async move { ticket.acquire().await.map(|guard| guard.fencing_token()) };
+            waiters.push(tokio::spawn(token));
+        }
+
+        let busy_clients = &self.clients[WAITERS + 1..][..BUSY_CLIENTS];
+        let traffic = Traffic::start(busy_clients, self.route.clone());
+        sleep(Duration::from_secs(2)).await;
+        event.await?;
+        sleep(AFTERMATH).await;
+        let gaps = traffic.longest_gaps();
+        drop(traffic);
+
+        let lease = kept_or_lost(holder.release().await.is_ok());
+        let mut tokens = Vec::new();
+        for waiter in waiters {
+            tokens.push(waiter.await??);
+        }
+        let order = kept_or_lost(tokens.is_sorted());
+
+        let [plain, fresh, busy] = [gaps.plain, gaps.fresh, gaps.busy].map(time);
+        Ok(format!(
+            "{name} | {plain} | {fresh} | {busy} | {lease} | {order}"
         ))
-}
-
-async fn take_locks(client: FifoRedlock, index: u32, offset: Duration) {
-    let mut ticks = interval_at(Instant::now() + offset, PERIOD);
-    loop {
-        ticks.tick().await;
-        drop(client.lock(format!("account:{index}"), TTL).await);
     }
-}
-
-async fn per_second(server: &Server) -> Result<String> {
-    let before = counters(server)?;
-    sleep(MEASURED).await;
-    let rates = counters(server)?
-        .into_iter()
-        .zip(before)
-        .map(|(after, before)| after - before);
-    Ok(Vec::from_iter(rates.map(|it| format!("{:.1}", it / MEASURED.as_secs_f64()))).join(" | "))
-}
-
-fn counters(server: &Server) -> Result<Vec<f64>> {
-    let info = server.text(&["INFO"]);
-    let read = |name| {
-        info.lines()
-            .find_map(|it| it.strip_prefix(name)?[1..].parse().ok())
-    };
-    Ok(COUNTERS
-        .into_iter()
-        .map(read)
-        .collect::<Option<_>>()
-        .ok_or("INFO lacks a counter")?)
 }

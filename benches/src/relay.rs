@@ -7,7 +7,7 @@
 
 use std::{
     collections::VecDeque,
-    io::{Read, Write},
+    io::{self, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
     rc::Rc,
     sync::{
@@ -34,23 +34,16 @@ pub struct Relay {
 }
 
 impl Relay {
-    pub fn to(port: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    pub fn to(port: u16) -> io::Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
         let target = Arc::new(AtomicU16::new(port));
         let relay = Self {
-            port: listener.local_addr().expect("bound").port(),
-            target,
+            port: listener.local_addr()?.port(),
+            target: target.clone(),
         };
-        let target = relay.target.clone();
-        thread::spawn(move || {
-            while let port @ 1.. = target.load(Ordering::SeqCst) {
-                let mut link = Link::default();
-                while target.load(Ordering::SeqCst) == port {
-                    link.step(&listener, port);
-                }
-            }
-        });
-        relay
+
+        thread::spawn(move || run(&listener, &target));
+        Ok(relay)
     }
 
     /// Closes all connections and sends new ones to `port`, like the address of a managed primary
@@ -68,75 +61,156 @@ impl Drop for Relay {
     }
 }
 
+/// The relay's thread.
+fn run(listener: &TcpListener, target: &AtomicU16) {
+    loop {
+        let port = target.load(Ordering::SeqCst);
+        if port == NOWHERE {
+            return;
+        }
+
+        // Dropping the link closes all connections to the previous target.
+        let mut link = Link::default();
+        while target.load(Ordering::SeqCst) == port {
+            link.step(listener, port);
+        }
+    }
+}
+
+/// The connections to one target.
 #[derive(Default)]
 struct Link {
-    /// The source and the destination of each direction of each connection.
-    lanes: Vec<[Rc<TcpStream>; 2]>,
-    /// When bytes are due, and where. An empty vector stands for the end of the stream.
-    in_flight: VecDeque<(Instant, Rc<TcpStream>, Vec<u8>)>,
+    lanes: Vec<Lane>,
+    /// In the order in which they are due.
+    in_flight: VecDeque<Packet>,
+    /// An estimate of how late the thread wakes.
     lateness: Duration,
+}
+
+/// One direction of one connection.
+struct Lane {
+    from: Rc<TcpStream>,
+    to: Rc<TcpStream>,
+}
+
+struct Packet {
+    due: Instant,
+    to: Rc<TcpStream>,
+    /// `None` is the end of the stream.
+    bytes: Option<Vec<u8>>,
+}
+
+/// The sockets that can be read without blocking.
+struct Readiness {
+    listener: bool,
+    lanes: Vec<bool>,
 }
 
 impl Link {
     /// Waits for input or the next delivery, and handles it.
     fn step(&mut self, listener: &TcpListener, port: u16) {
-        let mut sockets = vec![PollFd::new(listener, PollFlags::IN)];
-        sockets.extend(
-            self.lanes
-                .iter()
-                .map(|[from, _]| PollFd::new(from, PollFlags::IN)),
-        );
-        let timeout = self.in_flight.front().and_then(|(due, ..)| {
-            Timespec::try_from(due.saturating_duration_since(Instant::now() + self.lateness)).ok()
-        });
-        // After an interruption no socket is marked as ready.
-        let _ = poll(&mut sockets, timeout.as_ref());
-        let due = Instant::now() + DELAY;
-        let ready: Vec<_> = sockets
-            .iter()
-            .map(|socket| !socket.revents().is_empty())
-            .collect();
+        let readiness = self.wait(listener);
 
-        let mut is_readable = ready[1..].iter();
-        self.lanes.retain(|[from, to]| {
-            if is_readable.next() != Some(&true) {
-                return true;
-            }
-            let mut buffer = [0; 1 << 14];
-            let length = (&**from).read(&mut buffer).unwrap_or(0);
-            self.in_flight
-                .push_back((due, to.clone(), buffer[..length].to_vec()));
-            length > 0
-        });
-        if ready[0]
-            && let Ok((client, _)) = listener.accept()
-            && let Ok(server) = TcpStream::connect(("127.0.0.1", port))
-        {
-            let _ = (client.set_nodelay(true), server.set_nodelay(true));
-            let (client, server) = (Rc::new(client), Rc::new(server));
-            self.lanes
-                .extend([[client.clone(), server.clone()], [server, client]]);
+        self.receive(&readiness.lanes);
+        if readiness.listener {
+            // If the target is down, the client sees its connection close.
+            let _ = self.accept(listener, port);
         }
         self.deliver();
     }
 
+    /// Blocks until a socket is readable, or the next packet is due.
+    fn wait(&self, listener: &TcpListener) -> Readiness {
+        let mut sockets = vec![PollFd::new(listener, PollFlags::IN)];
+        for lane in &self.lanes {
+            sockets.push(PollFd::new(&lane.from, PollFlags::IN));
+        }
+
+        let earliest_waking = Instant::now() + self.lateness;
+        let next_packet = self.in_flight.front();
+        let timeout =
+            next_packet.map(|packet| packet.due.saturating_duration_since(earliest_waking));
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        // After an interruption no socket is marked as ready.
+        let _ = poll(&mut sockets, timeout.as_ref());
+
+        let mut flags = sockets.iter().map(|socket| !socket.revents().is_empty());
+        Readiness {
+            listener: flags.next() == Some(true),
+            lanes: flags.collect(),
+        }
+    }
+
+    /// Reads from each readable lane, and removes the lanes that have ended.
+    fn receive(&mut self, readable: &[bool]) {
+        let due = Instant::now() + DELAY;
+
+        // Backwards, so that a removal does not shift the lanes that are still to be read.
+        for index in (0..self.lanes.len()).rev() {
+            if !readable[index] {
+                continue;
+            }
+
+            let bytes = self.lanes[index].read();
+            let to = self.lanes[index].to.clone();
+            if bytes.is_none() {
+                self.lanes.swap_remove(index);
+            }
+            self.in_flight.push_back(Packet { due, to, bytes });
+        }
+    }
+
+    fn accept(&mut self, listener: &TcpListener, port: u16) -> io::Result<()> {
+        let (client, _) = listener.accept()?;
+        let server = TcpStream::connect(("127.0.0.1", port))?;
+        client.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+
+        let client = Rc::new(client);
+        let server = Rc::new(server);
+        self.lanes.push(Lane {
+            from: client.clone(),
+            to: server.clone(),
+        });
+        self.lanes.push(Lane {
+            from: server,
+            to: client,
+        });
+        Ok(())
+    }
+
+    /// Sends the packets that are due, and learns from each how late the thread wakes.
     fn deliver(&mut self) {
-        while let Some((due, to, bytes)) = self.in_flight.front() {
+        while let Some(packet) = self.in_flight.front() {
             let now = Instant::now();
-            if *due > now + self.lateness {
+            if packet.due > now + self.lateness {
                 return;
             }
-            self.lateness = match *due < now {
+
+            if packet.due < now {
                 // A busy machine must not cut the delay away altogether.
-                true => (self.lateness + STEP).min(DELAY / 2),
-                false => self.lateness.saturating_sub(STEP),
-            };
+                self.lateness = (self.lateness + STEP).min(DELAY / 2);
+            } else {
+                self.lateness = self.lateness.saturating_sub(STEP);
+            }
+
             // A broken connection is noticed when it is read.
-            let _ = match bytes.is_empty() {
-                true => to.shutdown(Shutdown::Write),
-                false => (&**to).write_all(bytes),
+            let _ = match &packet.bytes {
+                Some(bytes) => packet.to.as_ref().write_all(bytes),
+                None => packet.to.shutdown(Shutdown::Write),
             };
             self.in_flight.pop_front();
+        }
+    }
+}
+
+impl Lane {
+    /// Returns `None` if the stream has ended or is broken.
+    fn read(&self) -> Option<Vec<u8>> {
+        let mut buffer = [0; 1 << 14];
+        match self.from.as_ref().read(&mut buffer) {
+            Ok(0) | Err(_) => None,
+            Ok(length) => Some(buffer[..length].to_vec()),
         }
     }
 }

@@ -1,31 +1,18 @@
-//! Starts Redis, PostgreSQL and etcd in temporary directories, and stops them on drop.
+//! Starts the servers of each kind of lock: Redis, PostgreSQL or etcd. They stop on drop.
 
-use std::{
-    env,
-    ffi::OsStr,
-    fs,
-    io::{BufRead, BufReader},
-    net::TcpListener,
-    os::unix::{
-        fs::{MetadataExt, chown},
-        process::CommandExt,
-    },
-    path::PathBuf,
-    process::{self, Child, Command, Stdio},
-    time::{Duration, Instant},
-};
+use std::{env, ffi::OsStr, fs, net::TcpListener, path::PathBuf, process::Command};
 
 use test_support::Server;
-use tokio::time::sleep;
 
 use crate::{
     Result,
     client::{Client, Kind},
+    daemon::Daemon,
     etcd::Etcd,
     relay::Relay,
 };
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 pub enum Network {
     Relay,
     Loopback,
@@ -38,13 +25,28 @@ pub struct Subject {
 }
 
 impl Subject {
-    pub async fn start(kind: Kind, nodes: usize, network: Network) -> Result<Self> {
+    pub async fn start(kind: Kind, node_count: usize, network: Network) -> Result<Self> {
         let nodes = match kind {
-            Kind::Postgres => vec![postgres(network).await?],
-            Kind::Etcd => etcd(nodes, network).await?,
-            _ => (0..nodes).map(|_| redis(network)).collect(),
+            Kind::Postgres => vec![start_postgres(network).await?],
+            Kind::Etcd => start_etcd(node_count, network).await?,
+            _ => start_redis(node_count, network)?,
         };
         Ok(Self { kind, nodes })
+    }
+
+    /// Starts those of `kinds` that are installed, and can run on so many nodes.
+    pub async fn start_all(
+        kinds: &[Kind],
+        node_count: usize,
+        network: Network,
+    ) -> Result<Vec<Self>> {
+        let mut subjects = Vec::new();
+        for kind in installed(kinds) {
+            if kind.runs_on(node_count) {
+                subjects.push(Self::start(kind, node_count, network).await?);
+            }
+        }
+        Ok(subjects)
     }
 
     pub fn ports(&self) -> Vec<u16> {
@@ -55,29 +57,27 @@ impl Subject {
 pub struct Node {
     process: Process,
     address: Address,
+    /// The address at which etcd's other members reach this one. Its relay must keep running.
+    _peer_address: Option<Address>,
 }
 
 enum Process {
     Redis(Server),
-    /// The second field is the address at which etcd's other members reach this one.
-    Other(
-        Daemon,
-        #[expect(dead_code, reason = "keeps the relay running")] Option<Address>,
-    ),
+    Other(Daemon),
 }
 
 impl Node {
     pub fn hang(&self) {
         match &self.process {
             Process::Redis(server) => server.pause(),
-            Process::Other(daemon, _) => daemon.signal("STOP"),
+            Process::Other(daemon) => daemon.signal("STOP"),
         }
     }
 
     pub fn kill(&self) {
         match &self.process {
             Process::Redis(server) => server.kill(),
-            Process::Other(daemon, _) => daemon.signal("KILL"),
+            Process::Other(daemon) => daemon.signal("KILL"),
         }
     }
 }
@@ -89,227 +89,140 @@ struct Address {
 }
 
 impl Address {
-    fn of(port: u16, network: Network) -> Self {
-        let relay = (network == Network::Relay).then(|| Relay::to(port));
-        Self {
-            port: relay.as_ref().map_or(port, |relay| relay.port),
-            _relay: relay,
+    fn of(port: u16, network: Network) -> Result<Self> {
+        if let Network::Loopback = network {
+            return Ok(Self { port, _relay: None });
         }
-    }
-}
 
-/// A Redis primary and its replica, behind an address that follows the primary.
-pub struct Pair {
-    pub address: Relay,
-    pub primary: Server,
-    pub replica: Server,
-}
-
-impl Pair {
-    pub fn start() -> Self {
-        let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
-        let replica = Server::start_tcp(&[]);
-        let port = primary.port();
-        replica.command(&["REPLICAOF", "127.0.0.1", &port.to_string()]);
-        Self {
-            address: Relay::to(port),
-            primary,
-            replica,
-        }
-    }
-
-    pub async fn attached(&self) -> Result<()> {
-        until("the replica did not attach", async || {
-            self.replica_says("link_status:up")
+        let relay = Relay::to(port)?;
+        Ok(Self {
+            port: relay.port,
+            _relay: Some(relay),
         })
-        .await
-    }
-
-    /// Kills the primary, and promotes the replica after `outage`.
-    pub async fn crash(&self, outage: Duration) -> Result<()> {
-        self.primary.kill();
-        sleep(outage).await;
-        self.replica.command(&["REPLICAOF", "NO", "ONE"]);
-        self.address.point_to(self.replica.port());
-        Ok(())
-    }
-
-    /// Lets a new replica take over, and stops the old primary, as a managed service does during
-    /// maintenance.
-    pub async fn replace(&self) -> Result<()> {
-        self.replica.restart();
-        self.replica.follow(&self.primary).await;
-        sleep(Duration::from_secs(3)).await;
-        self.primary.command(&["FAILOVER"]);
-        until("the replica was not promoted", async || {
-            self.replica_says("role:master")
-        })
-        .await?;
-        self.primary.kill();
-        self.address.point_to(self.replica.port());
-        Ok(())
-    }
-
-    pub async fn hand_over(&self) -> Result<()> {
-        self.primary.command(&["FAILOVER"]);
-        until("the replica was not promoted", async || {
-            self.replica_says("role:master")
-        })
-        .await?;
-        self.address.point_to(self.replica.port());
-        Ok(())
-    }
-
-    fn replica_says(&self, text: &str) -> bool {
-        self.replica.text(&["INFO", "replication"]).contains(text)
     }
 }
 
-fn redis(network: Network) -> Node {
-    let server = Server::start_tcp(&[]);
-    let port = server.port();
-    Node {
-        process: Process::Redis(server),
-        address: Address::of(port, network),
-    }
-}
-
-async fn postgres(network: Network) -> Result<Node> {
-    let [initdb, postgres] = ["initdb", "postgres"].map(postgres_program);
-    let (initdb, postgres, port) = (initdb.display(), postgres.display(), free_port()?);
-    let script = format!(
-        "{initdb} -D data -U bench -A trust --no-locale --no-sync && \
-         exec {postgres} -D data -h 127.0.0.1 -p {port} -k ''"
-    );
-    // After SIGKILL, PostgreSQL would leave its shared memory behind.
-    let daemon = Daemon::start(&script, "QUIT", port)?;
-    let is_up = async || Client::connect(Kind::Postgres, vec![port]).await.is_ok();
-    until("PostgreSQL did not start", is_up)
-        .await
-        .map_err(|error| daemon.explain(&error))?;
-    Ok(Node {
-        process: Process::Other(daemon, None),
-        address: Address::of(port, network),
-    })
-}
-
-async fn etcd(members: usize, network: Network) -> Result<Vec<Node>> {
-    let url = |port| format!("http://127.0.0.1:{port}");
-    let (mut plans, mut cluster) = (Vec::new(), Vec::new());
-    for _ in 0..members {
-        let (port, peer_port) = (free_port()?, free_port()?);
-        let peer = Address::of(peer_port, network);
-        cluster.push(format!("{port}={}", url(peer.port)));
-        plans.push((port, peer_port, peer));
-    }
-    let (mut started, cluster) = (Vec::new(), cluster.join(","));
-    for (port, peer_port, peer) in plans {
-        let [clients, peers, advertised] = [port, peer_port, peer.port].map(url);
-        let script = format!(
-            "exec etcd --name {port} --data-dir data --initial-cluster {cluster} \
-             --listen-client-urls {clients} --advertise-client-urls {clients} \
-             --listen-peer-urls {peers} --initial-advertise-peer-urls {advertised}"
-        );
-        started.push((port, Daemon::start(&script, "KILL", port)?, peer));
-    }
+fn start_redis(node_count: usize, network: Network) -> Result<Vec<Node>> {
     let mut nodes = Vec::new();
-    for (port, daemon, peer) in started {
-        let is_up = async || Etcd::connect(port).await.is_ok();
-        until("etcd did not start", is_up)
-            .await
-            .map_err(|error| daemon.explain(&error))?;
-        let place = if Etcd::connect(port).await?.is_leader().await? {
-            0
-        } else {
-            nodes.len()
-        };
-        let process = Process::Other(daemon, Some(peer));
-        nodes.insert(
-            place,
-            Node {
-                process,
-                address: Address::of(port, network),
-            },
-        );
+    for _ in 0..node_count {
+        let server = Server::start_tcp(&[]);
+        nodes.push(Node {
+            address: Address::of(server.port(), network)?,
+            process: Process::Redis(server),
+            _peer_address: None,
+        });
     }
     Ok(nodes)
 }
 
-/// A server under a shell. The shell stops it and removes its directory when this program ends,
-/// however it ends.
-struct Daemon {
-    shell: Child,
-    pid: String,
-    directory: PathBuf,
+async fn start_postgres(network: Network) -> Result<Node> {
+    let port = free_port()?;
+    let script = format!(
+        "{} -D data -U bench -A trust --no-locale --no-sync && \
+         exec {} -D data -h 127.0.0.1 -p {port} -k ''",
+        postgres_program("initdb").display(),
+        postgres_program("postgres").display(),
+    );
+
+    // After SIGKILL, PostgreSQL would leave its shared memory behind.
+    let daemon = Daemon::start(&script, "QUIT", port)?;
+    let is_up = async || Client::connect(Kind::Postgres, vec![port]).await.is_ok();
+    daemon.wait_until_up("PostgreSQL", is_up).await?;
+
+    Ok(Node {
+        process: Process::Other(daemon),
+        address: Address::of(port, network)?,
+        _peer_address: None,
+    })
 }
 
-impl Daemon {
-    fn start(script: &str, stop_signal: &str, port: u16) -> Result<Self> {
-        const NOBODY: u32 = 65534;
-        let directory = env::temp_dir().join(format!("redlock-bench-{}-{port}", process::id()));
-        fs::create_dir(&directory)?;
-        let script = format!(
-            "({script}) </dev/null >log 2>&1 & echo $!; cat; kill -{stop_signal} $!; wait; rm -r \"$0\""
-        );
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", &script])
-            .arg(&directory)
-            .current_dir(&directory)
-            .process_group(0);
-        // PostgreSQL refuses to run as root.
-        if fs::metadata(&directory)?.uid() == 0 {
-            chown(&directory, Some(NOBODY), Some(NOBODY))?;
-            shell.uid(NOBODY).gid(NOBODY);
+/// Starts a cluster of etcd, and returns its leader first.
+async fn start_etcd(node_count: usize, network: Network) -> Result<Vec<Node>> {
+    let mut members = Vec::new();
+    for _ in 0..node_count {
+        members.push(EtcdMember::plan(network)?);
+    }
+
+    // No member replies before a majority runs, so all are started before the first is awaited.
+    let mut daemons = Vec::new();
+    for member in &members {
+        daemons.push(member.start(&members)?);
+    }
+
+    let mut nodes = Vec::new();
+    for (member, daemon) in members.into_iter().zip(daemons) {
+        let is_up = async || Etcd::connect(member.client_port).await.is_ok();
+        daemon.wait_until_up("etcd", is_up).await?;
+
+        let node = Node {
+            process: Process::Other(daemon),
+            address: Address::of(member.client_port, network)?,
+            _peer_address: Some(member.peer_address),
+        };
+        let client = Etcd::connect(member.client_port).await?;
+        if client.is_leader().await? {
+            nodes.insert(0, node);
+        } else {
+            nodes.push(node);
         }
-        let mut shell = shell
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()?;
-        let mut pid = String::new();
-        BufReader::new(shell.stdout.take().expect("piped")).read_line(&mut pid)?;
+    }
+    Ok(nodes)
+}
+
+/// The ports of a member of etcd. Its name is its `client_port`.
+struct EtcdMember {
+    client_port: u16,
+    peer_port: u16,
+    /// Leads to `peer_port`.
+    peer_address: Address,
+}
+
+impl EtcdMember {
+    fn plan(network: Network) -> Result<Self> {
+        let peer_port = free_port()?;
         Ok(Self {
-            shell,
-            pid,
-            directory,
+            client_port: free_port()?,
+            peer_port,
+            peer_address: Address::of(peer_port, network)?,
         })
     }
 
-    fn signal(&self, signal: &str) {
-        let kill = Command::new("sh")
-            .args(["-c", &format!("kill -{signal} {}", self.pid)])
-            .status();
-        assert!(
-            kill.is_ok_and(|status| status.success()),
-            "{signal} was not delivered"
+    fn start(&self, members: &[Self]) -> Result<Daemon> {
+        let entries: Vec<_> = members.iter().map(Self::cluster_entry).collect();
+        let cluster = entries.join(",");
+
+        let name = self.client_port;
+        let client_url = http_url(self.client_port);
+        let peer_url = http_url(self.peer_port);
+        let advertised_url = http_url(self.peer_address.port);
+        let script = format!(
+            "exec etcd --name {name} --data-dir data --initial-cluster {cluster} \
+             --listen-client-urls {client_url} --advertise-client-urls {client_url} \
+             --listen-peer-urls {peer_url} --initial-advertise-peer-urls {advertised_url}"
         );
+        Daemon::start(&script, "KILL", self.client_port)
     }
 
-    fn explain(&self, error: &impl std::fmt::Display) -> String {
-        let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
-        format!("{error}; its log:\n{log}")
+    fn cluster_entry(&self) -> String {
+        format!("{}={}", self.client_port, http_url(self.peer_address.port))
     }
 }
 
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        // `wait` closes the shell's input first.
-        let _ = self.shell.wait();
-    }
+fn http_url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
 }
 
 /// Finds one of PostgreSQL's programs, which Debian keeps out of `PATH`.
 fn postgres_program(name: &str) -> PathBuf {
-    let versions = fs::read_dir("/usr/lib/postgresql")
-        .into_iter()
+    let Ok(versions) = fs::read_dir("/usr/lib/postgresql") else {
+        return name.into();
+    };
+
+    let programs = versions
         .flatten()
-        .flatten();
-    let programs = versions.map(|version| version.path().join("bin").join(name));
-    programs
-        .filter(|program| program.exists())
-        .max()
-        .unwrap_or_else(|| name.into())
+        .map(|version| version.path().join("bin").join(name));
+    let newest = programs.filter(|program| program.exists()).max();
+    newest.unwrap_or_else(|| name.into())
 }
 
 /// The version of the server that a kind of lock runs on, or how to install that server.
@@ -326,11 +239,9 @@ pub fn server_version(kind: Kind) -> Result<String> {
 
 /// Those of `kinds` whose servers are installed.
 pub fn installed(kinds: &[Kind]) -> Vec<Kind> {
+    let mut kinds = kinds.to_vec();
+    kinds.retain(|&kind| server_version(kind).is_ok());
     kinds
-        .iter()
-        .copied()
-        .filter(|kind| server_version(*kind).is_ok())
-        .collect()
 }
 
 /// The version number of `program`, or an error that names its Debian `package`.
@@ -339,26 +250,11 @@ pub fn version(program: impl AsRef<OsStr>, package: &str) -> Result<String> {
         let program = program.as_ref().display();
         return Err(format!("cannot run {program}; try `apt-get install {package}`").into());
     };
-    let text = String::from_utf8(output.stdout)?;
-    let number = text
-        .split([' ', '=', '\n'])
-        .find(|word| word.starts_with(char::is_numeric));
-    Ok(number.unwrap_or("?").to_owned())
-}
 
-/// Waits until `condition` holds, or fails with `complaint` after a minute.
-pub async fn until(complaint: &str, condition: impl AsyncFn() -> bool) -> Result<()> {
-    let end = Instant::now() + Duration::from_secs(60);
-    while !tokio::time::timeout_at(end.into(), condition())
-        .await
-        .unwrap_or(false)
-    {
-        if Instant::now() >= end {
-            return Err(complaint.into());
-        }
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
+    let text = String::from_utf8(output.stdout)?;
+    let mut words = text.split([' ', '=', '\n']);
+    let number = words.find(|word| word.starts_with(char::is_numeric));
+    Ok(number.unwrap_or("?").to_owned())
 }
 
 pub fn free_port() -> Result<u16> {

@@ -139,12 +139,8 @@ async fn take_in_turn(client: FifoRedlock, name: &'static str, progress: Progres
 
 async fn take_fresh_names(client: FifoRedlock, progress: Progress) {
     for number in 0_u64.. {
-        if client
-            .lock(format!("fresh:{number}"), TTL)
-            .wait_forever()
-            .await
-            .is_ok()
-        {
+        let request = client.lock(format!("fresh:{number}"), TTL);
+        if request.wait_forever().await.is_ok() {
             progress.note_success();
         }
         sleep(INTERVAL).await;
@@ -163,15 +159,13 @@ async fn write_plainly(route: Route, progress: Progress) {
 }
 
 async fn write_until_error(port: u16, key: &str, progress: &Progress) -> Result<()> {
-    let mut connection = redis_client(port)?
-        .get_multiplexed_async_connection()
-        .await?;
+    let client = redis_client(port)?;
+    let mut connection = client.get_multiplexed_async_connection().await?;
+
+    let mut set = redis::cmd("SET");
+    set.arg(key).arg("value");
     loop {
-        redis::cmd("SET")
-            .arg(key)
-            .arg("value")
-            .exec_async(&mut connection)
-            .await?;
+        set.exec_async(&mut connection).await?;
         progress.note_success();
         sleep(INTERVAL).await;
     }

@@ -16,11 +16,10 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::{
     Result,
     client::TTL,
-    recovery::{AFTERMATH, BUSY_CLIENTS, Fleet, MATURE},
-    servers::Pair,
-    time,
+    fleet::{AFTERMATH, BUSY_CLIENTS, Fleet, MATURE},
+    pair::Pair,
+    report::{section, time},
     traffic::Traffic,
-    workloads::section,
 };
 
 const TASKS: usize = 256;
@@ -29,8 +28,7 @@ const TASKS: usize = 256;
 const WARM_UP: Duration = Duration::from_secs(3);
 
 pub async fn load() -> Result<String> {
-    let pairs = [(); 3].map(|()| Pair::start());
-    try_join_all(pairs.iter().map(Pair::attached)).await?;
+    let pairs = try_join_all((0..3).map(|_| Pair::start())).await?;
     let fleets = try_join_all(pairs.iter().map(|pair| Fleet::of_pair(pair, BUSY_CLIENTS))).await?;
     sleep(MATURE).await;
 
@@ -55,6 +53,7 @@ pub async fn load() -> Result<String> {
     Ok(section("A failover at full load", &about, columns, &rows))
 }
 
+/// Plays `event` under the load, and returns a row of the table.
 async fn measure(
     name: &str,
     fleet: &Fleet,
@@ -95,9 +94,8 @@ async fn take_names(client: FifoRedlock, cycles: Arc<AtomicU64>) {
 fn resident_megabytes() -> Result<f64> {
     let status = fs::read_to_string("/proc/self/status")?;
     let field = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kilobytes = field
-        .ok_or("the status lacks VmRSS")?
-        .trim()
-        .trim_end_matches(" kB");
+    let field = field.ok_or("the status lacks VmRSS")?;
+
+    let kilobytes = field.trim().trim_end_matches(" kB");
     Ok(kilobytes.parse::<f64>()? / 1000.0)
 }
