@@ -2,19 +2,20 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    env,
     ops::Range,
     panic::catch_unwind,
     sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-        mpsc,
+        Arc, Mutex,
+        mpsc::{self, Receiver, RecvTimeoutError, SyncSender},
     },
+    thread,
     time::Duration,
 };
 
 use super::{
     count::Counts,
-    history::{Note, Violation, What},
+    history::{History, Violation, What},
     run::Outcome,
 };
 use crate::proto::id::digest;
@@ -28,80 +29,134 @@ const SEEDS: u64 = 50;
 /// How many failed seeds are reported in full, unless `TOLD` is set.
 const TOLD: usize = 3;
 
-/// What is expected of the runs.
-enum Outlook {
-    /// Every promise is kept, and every expected case occurs.
-    Keeps,
-    /// This promise is found broken.
-    Breaks(String),
-}
+/// How many of the seeds that break a promise are listed in the summary.
+const LISTED: usize = 8;
 
-/// Runs the seeds that the environment selects, or else the first [`SEEDS`]. Every `expected` case
-/// must occur in a sweep of at least `enough` seeds. Panics if the outcome is not as expected.
+/// Runs the seeds that the environment selects, or else the first [`SEEDS`].
+///
+/// # Panics
+///
+/// If a run breaks a promise or panics. Also if an `expected` case never occurs, provided that the
+/// sweep has at least `enough` seeds.
+///
+/// `BROKEN=promise` turns this around for a deliberate bug; see `tests/mutants`. The sweep then
+/// ends as soon as that promise is broken, and panics if it never is.
 pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .map(|number| number.parse().unwrap())
-    };
-    let first = number("SEED");
-    let many = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
-    let first = first.unwrap_or(0);
-    let seeds = first..first + many;
-    // Names the promise that a deliberate bug must be found to break; see tests/mutants.
-    let outlook = std::env::var("BROKEN").map_or(Outlook::Keeps, Outlook::Breaks);
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let (sender, outcomes) = mpsc::sync_channel(threads);
-    let (next, stop) = (
-        Arc::new(AtomicU64::new(seeds.start)),
-        Arc::new(AtomicBool::new(false)),
-    );
-    let in_flight: Arc<Mutex<BTreeSet<u64>>> = Arc::default();
-    for _ in 0..threads {
-        let (sender, next, stop) = (sender.clone(), next.clone(), stop.clone());
-        let (in_flight, end) = (in_flight.clone(), seeds.end);
-        // The threads are not scoped, so that a spinning one cannot keep the test from failing.
-        std::thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
-                let seed = next.fetch_add(1, Ordering::Relaxed);
-                if seed >= end {
-                    return;
-                }
-                in_flight
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(seed);
-                let outcome = catch_unwind(|| run(seed)).ok();
-                in_flight
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .remove(&seed);
-                if sender.send((seed, outcome)).is_err() {
-                    return;
-                }
-            }
-        });
-    }
-    drop(sender);
+    let seeds = selected_seeds();
+    let must_break = env::var("BROKEN").ok();
+
+    let pool = Pool::start(run, seeds.clone());
     let mut tally = Tally::default();
     loop {
-        match outcomes.recv_timeout(STUCK) {
-            Ok((seed, outcome)) => tally.add(seed, outcome),
-            Err(mpsc::RecvTimeoutError::Disconnected) => break,
-            Err(mpsc::RecvTimeoutError::Timeout) => {
-                let seeds = in_flight.lock().unwrap_or_else(PoisonError::into_inner);
-                tally.tell_violations();
-                panic!("no end to seed {seeds:?}: a task spins, or waits for ever");
+        match pool.finished.recv_timeout(STUCK) {
+            Ok(finished) => tally.add(finished),
+            Err(RecvTimeoutError::Disconnected) => break,
+            Err(RecvTimeoutError::Timeout) => {
+                tally.print_reports();
+                let running = pool.running();
+                panic!("no end to seed {running:?}: a task spins, or waits for ever");
             }
         }
-        if matches!(&outlook, Outlook::Breaks(promise) if tally.broken.contains_key(&**promise)) {
-            stop.store(true, Ordering::Relaxed);
+
+        if must_break
+            .as_ref()
+            .is_some_and(|promise| tally.is_broken(promise))
+        {
+            pool.stop();
             break;
         }
     }
-    match outlook {
-        Outlook::Keeps => tally.expect_kept(&seeds, enough, expected),
-        Outlook::Breaks(promise) => tally.expect_broken(&promise),
+
+    match must_break {
+        Some(promise) => tally.expect_broken(&promise),
+        None => tally.expect_kept(&seeds, enough, expected),
+    }
+}
+
+/// `SEEDS` seeds, beginning at `SEED`. `SEED` alone selects one seed.
+fn selected_seeds() -> Range<u64> {
+    let first = number_from_env("SEED");
+    let default_count = if first.is_some() { 1 } else { SEEDS };
+    let count = number_from_env("SEEDS").unwrap_or(default_count);
+
+    let first = first.unwrap_or(0);
+    first..first + count
+}
+
+fn number_from_env(name: &str) -> Option<u64> {
+    let text = env::var(name).ok()?;
+    Some(text.parse().unwrap())
+}
+
+/// A run that has ended.
+struct Finished {
+    seed: u64,
+    /// `None` if the run has panicked.
+    outcome: Option<Outcome>,
+}
+
+/// One thread for each core, which run the seeds.
+struct Pool {
+    seeds: Arc<Mutex<Seeds>>,
+    /// Disconnects when the last thread has ended.
+    finished: Receiver<Finished>,
+}
+
+/// The seeds that have not finished.
+struct Seeds {
+    waiting: Range<u64>,
+    running: BTreeSet<u64>,
+}
+
+impl Pool {
+    fn start(run: fn(u64) -> Outcome, seeds: Range<u64>) -> Self {
+        let threads = thread::available_parallelism().map_or(1, usize::from);
+        let (sender, finished) = mpsc::sync_channel(threads);
+        let seeds = Arc::new(Mutex::new(Seeds {
+            waiting: seeds,
+            running: BTreeSet::new(),
+        }));
+
+        for _ in 0..threads {
+            let seeds = seeds.clone();
+            let sender = sender.clone();
+            // The threads are not scoped, so that a spinning one cannot keep the test from failing.
+            thread::spawn(move || run_seeds(run, &seeds, &sender));
+        }
+
+        Self { seeds, finished }
+    }
+
+    fn running(&self) -> BTreeSet<u64> {
+        self.seeds.lock().unwrap().running.clone()
+    }
+
+    /// Lets the threads begin no further run.
+    fn stop(&self) {
+        self.seeds.lock().unwrap().waiting = 0..0;
+    }
+}
+
+/// Runs one waiting seed after the other, until none is left or the sweep has ended.
+fn run_seeds(run: fn(u64) -> Outcome, seeds: &Mutex<Seeds>, sender: &SyncSender<Finished>) {
+    loop {
+        let Some(seed) = seeds.lock().unwrap().begin_next() else {
+            return;
+        };
+        let outcome = catch_unwind(|| run(seed)).ok();
+        seeds.lock().unwrap().running.remove(&seed);
+
+        if sender.send(Finished { seed, outcome }).is_err() {
+            return;
+        }
+    }
+}
+
+impl Seeds {
+    fn begin_next(&mut self) -> Option<u64> {
+        let seed = self.waiting.next()?;
+        self.running.insert(seed);
+        Some(seed)
     }
 }
 
@@ -110,116 +165,140 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
 struct Tally {
     runs: u64,
     counts: Counts,
-    acquisitions: u64,
-    calls: u64,
+    calls: usize,
+    acquisitions: usize,
     /// Combines all histories. A change that keeps the behaviour keeps this number.
     digest: u64,
-    /// What is wrong, by seed.
-    bad: BTreeMap<u64, Vec<String>>,
-    /// In which runs each promise was broken.
+    /// What went wrong in each run that failed, by seed.
+    reports: BTreeMap<u64, String>,
+    /// The seeds that broke each promise.
     broken: BTreeMap<&'static str, BTreeSet<u64>>,
 }
 
 impl Tally {
-    fn add(&mut self, seed: u64, outcome: Option<Outcome>) {
+    fn add(&mut self, Finished { seed, outcome }: Finished) {
         self.runs += 1;
         let Some(outcome) = outcome else {
-            let told = format!("seed {seed} panicked\n");
-            self.bad.entry(seed).or_default().push(told);
+            self.reports.insert(seed, format!("seed {seed} panicked\n"));
             return;
         };
-        for (what, times) in &outcome.counts {
-            *self.counts.entry(what).or_default() += times;
+
+        for (case, times) in &outcome.counts {
+            *self.counts.entry(case).or_default() += times;
         }
-        let had = |note: &&Note| matches!(note.what, What::Had(..));
-        self.acquisitions += outcome.history.notes.iter().filter(had).count() as u64;
-        self.calls += outcome.history.calls.len() as u64 - 1;
-        self.digest ^= digest(&format!("{:?}", outcome.history.notes));
-        // Restricts the check to one promise.
-        let only = std::env::var("ONLY").ok();
-        let mut found: Vec<_> = outcome.violations.iter().collect();
-        found.retain(|it| only.as_ref().is_none_or(|only| only == it.promise));
-        found.sort_by_key(|it| (it.promise, it.at));
-        for same in found.chunk_by(|one, other| one.promise == other.promise) {
-            self.broken.entry(same[0].promise).or_default().insert(seed);
-            self.bad
-                .entry(seed)
-                .or_default()
-                .push(tell(seed, &outcome, same[0], same.len()));
+        self.add_history(&outcome.history);
+        self.add_violations(seed, &outcome);
+    }
+
+    fn add_history(&mut self, history: &History) {
+        let notes = &history.notes;
+        self.calls += history.numbered().count();
+        self.acquisitions += notes
+            .iter()
+            .filter(|note| matches!(note.what, What::Had(..)))
+            .count();
+
+        // The runs end in any order, on which an exclusive or does not depend.
+        self.digest ^= digest(&format!("{notes:?}"));
+    }
+
+    /// Reports the first violation of each promise in a run, or of the one that `ONLY` names.
+    fn add_violations(&mut self, seed: u64, outcome: &Outcome) {
+        let mut violations: Vec<&Violation> = outcome.violations.iter().collect();
+        if let Ok(only) = env::var("ONLY") {
+            violations.retain(|violation| violation.promise == only);
+        }
+        violations.sort_by_key(|violation| (violation.promise, violation.at));
+
+        for of_one_promise in violations.chunk_by(|one, other| one.promise == other.promise) {
+            let first = of_one_promise[0];
+            self.broken.entry(first.promise).or_default().insert(seed);
+
+            let report = describe(seed, outcome, first, of_one_promise.len());
+            self.reports.entry(seed).or_default().push_str(&report);
         }
     }
 
+    fn is_broken(&self, promise: &str) -> bool {
+        self.broken.contains_key(promise)
+    }
+
+    /// Prints the results. Panics if a run has failed, or if `enough` runs lack an `expected` case.
     fn expect_kept(&self, seeds: &Range<u64>, enough: u64, expected: &[&str]) {
+        let mut missing = expected.to_vec();
+        missing.retain(|case| !self.counts.contains_key(case));
+
+        self.print_counts(seeds);
+        self.print_reports();
+        println!("never occurred: {missing:?}");
+
+        let failed = self.reports.len();
+        assert!(failed == 0, "broken in {failed} seeds\n{}", self.summary());
+
+        // A short sweep may miss a rare case by chance.
+        if self.runs >= enough {
+            assert!(
+                missing.is_empty(),
+                "never occurred, so nothing of it was tested: {missing:#?}"
+            );
+        }
+    }
+
+    /// Panics unless a run has broken `promise`. `tests/mutants/run` reads both messages.
+    fn expect_broken(&self, promise: &str) {
+        let runs = self.runs;
+        let summary = self.summary();
+
+        assert!(
+            self.is_broken(promise),
+            "{promise} was not found broken in {runs} runs, but\n{summary}"
+        );
+        println!("CAUGHT by {promise} after {runs} runs; in all\n{summary}");
+    }
+
+    /// Which promises were broken, in how many runs, and the first seeds of those runs.
+    fn summary(&self) -> String {
+        let mut summary = String::new();
+        for (promise, seeds) in &self.broken {
+            let first: Vec<_> = seeds.iter().take(LISTED).collect();
+            summary += &format!("{promise}: {} runs, as {first:?}\n", seeds.len());
+        }
+        summary
+    }
+
+    fn print_counts(&self, seeds: &Range<u64>) {
         println!(
             "{} calls, {} acquisitions over seeds {seeds:?}",
             self.calls, self.acquisitions
         );
         println!("digest of the histories: {:016x}", self.digest);
-        for (what, times) in &self.counts {
-            println!("{times:>9}  {what}");
-        }
-        self.tell_violations();
-        let never: Vec<_> = expected
-            .iter()
-            .filter(|what| !self.counts.contains_key(**what))
-            .collect();
-        println!("never occurred: {never:?}");
-        assert!(
-            self.bad.is_empty(),
-            "broken in {} seeds\n{}",
-            self.bad.len(),
-            self.which()
-        );
-        if self.runs >= enough {
-            assert!(
-                never.is_empty(),
-                "never occurred, so nothing of it was tested: {never:#?}"
-            );
+
+        for (case, times) in &self.counts {
+            println!("{times:>9}  {case}");
         }
     }
 
-    fn expect_broken(&self, promise: &str) {
-        assert!(
-            self.broken.contains_key(promise),
-            "{promise} was not found broken in {} runs, but\n{}",
-            self.runs,
-            self.which()
-        );
-        println!(
-            "CAUGHT by {promise} after {} runs; in all\n{}",
-            self.runs,
-            self.which()
-        );
-    }
+    /// Prints the reports of the first few failed runs.
+    fn print_reports(&self) {
+        let requested = env::var("TOLD").ok().and_then(|text| text.parse().ok());
 
-    /// Which promises were broken, in how many runs, and the first of them.
-    fn which(&self) -> String {
-        let tell = |(promise, seeds): (&&str, &BTreeSet<u64>)| {
-            let first: Vec<_> = seeds.iter().take(8).collect();
-            format!("{promise}: {} runs, as {first:?}\n", seeds.len())
-        };
-        self.broken.iter().map(tell).collect()
-    }
-
-    fn tell_violations(&self) {
-        let most = std::env::var("TOLD")
-            .ok()
-            .and_then(|most| most.parse().ok());
-        for (_, told) in self.bad.iter().take(most.unwrap_or(TOLD)) {
-            println!("{}", told.concat());
+        for report in self.reports.values().take(requested.unwrap_or(TOLD)) {
+            println!("{report}");
         }
     }
 }
 
-fn tell(seed: u64, outcome: &Outcome, violation: &Violation, times: usize) -> String {
+/// Describes a violation, and the events that led to it. The run broke its promise `times` times.
+fn describe(seed: u64, outcome: &Outcome, violation: &Violation, times: usize) -> String {
     let Violation {
         promise, at, what, ..
     } = violation;
-    let beside = outcome
-        .beyond
-        .map(|fault| format!(", beside: {fault}"))
-        .unwrap_or_default();
+    let beside = match outcome.beyond {
+        Some(fault) => format!(", beside: {fault}"),
+        None => String::new(),
+    };
     let account = outcome.history.account(violation);
+
     format!(
         "\n{promise} broken in seed {seed} at {at} ms ({times} times{beside}): {what}\n{account}"
     )
