@@ -32,7 +32,7 @@ mod log;
 pub(crate) mod probe;
 mod session;
 pub(crate) mod supervisor;
-mod timing;
+pub(crate) mod timing;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 mod transport;

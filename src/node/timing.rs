@@ -70,7 +70,7 @@ const CATCH_UP: Duration = Duration::from_millis(10);
 const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
 /// A replica acknowledges once a second. After this long without that, it may have been promoted.
-pub(super) const SILENT_REPLICA: Duration = Duration::from_secs(3);
+pub(crate) const SILENT_REPLICA: Duration = Duration::from_secs(3);
 
 /// Sleeps before the next connection attempt, after this many `failures` in a row. The time is
 /// random, so that clients do not reconnect in lockstep.

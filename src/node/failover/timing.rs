@@ -51,7 +51,7 @@ pub(super) const SLOW_ADMISSION: Duration = Duration::from_secs(4);
 
 /// For this much of its uptime, a server that seems to be alone may be a primary that has restarted
 /// and is about to lose its address. Failovers take a minute or two at worst.
-pub(super) const YOUNG: Duration = Duration::from_secs(600);
+pub(crate) const YOUNG: Duration = Duration::from_secs(600);
 
 /// A lone server needs no look-ups, but gets one after this time and a random part of as much
 /// again. A client thus follows an address that an operator has moved.
