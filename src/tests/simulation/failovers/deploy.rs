@@ -1,37 +1,78 @@
-//! The scenario `deploy`.
+//! Clients start and shut down at any moment of a failover, as in a rolling deployment.
+//!
+//! Every shutdown is given time, so locks must resume as soon as the clients can reach the new
+//! primary.
 
-use super::*;
+use std::time::Duration;
 
-impl Stage {
-    /// Has clients start and shut down at any moment of a failover. All of them are given time, so
-    /// locks must resume as soon as the clients can reach the new primary.
-    pub(super) async fn deploy(&mut self) -> Vec<JoinHandle<()>> {
-        let (kind, lag) = (
-            self.rng.pick(&[CRASH, SPLIT, PLANNED]),
-            self.rng.below(2000),
-        );
-        let is_address = self.setup.topology == Some(Topology::Address);
-        let lag = if is_address { lag * 5 / 2 } else { lag };
-        self.expect_lock("pause", 0, Duration::from_secs(1)).await;
-        self.sim.with(|world| {
-            let shard = self.group.busy_shard(world);
-            self.group
-                .promote(world, kind, shard, &[lag; CLIENTS], false);
-        });
-        let mut tasks = Vec::new();
-        for _ in 0..4 {
-            sleep(self.rng.millis(lag / 4 + 1)).await;
-            let client = 1 + self.rng.below(2) as usize;
-            let next = self.start(client);
-            let Process { redlock, life } = std::mem::replace(&mut self.processes[client], next);
-            self.sim
-                .with(|world| world.fault(DEPLOY, format!("client {client}")));
-            let shutdown = async move { redlock.shutdown(Duration::from_secs(25)).await.unwrap() };
-            tasks.push(tokio::spawn(life.gate(Part::Callers, Box::pin(shutdown))));
-        }
-        sleep(Duration::from_millis(lag)).await;
-        count("pause checked");
-        self.expect_lock("pause", 0, Duration::from_secs(3)).await;
-        tasks
+use tokio::{task::JoinHandle, time::sleep};
+
+use super::{
+    group::Failover,
+    setup::CLIENTS,
+    stage::{PATIENT_SHUTDOWN, Stage, pass},
+    validators::{PAUSE, PAUSE_CHECKED},
+    work::spawn_caller,
+};
+use crate::{
+    testing::Topology,
+    tests::simulation::{count::count, history::Ms, run::Process},
+};
+
+pub(super) const SHUTDOWN: &str = "a client shuts down during a failover";
+
+/// The client that runs throughout, and measures the pause.
+const OBSERVER: usize = 0;
+
+/// How many processes are replaced while the news of the failover is under way.
+const REPLACEMENTS: u64 = 4;
+
+/// Plays the scenario, and returns the shutdowns.
+pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
+    let kind = stage
+        .rng
+        .pick(&[Failover::Crash, Failover::Split, Failover::Planned]);
+    let lag = draw_lag(stage);
+
+    stage
+        .expect_lock(PAUSE, OBSERVER, Duration::from_secs(1))
+        .await;
+    stage.fail_over_visibly(kind, &[lag; CLIENTS]);
+
+    let mut shutdowns = Vec::new();
+    for _ in 0..REPLACEMENTS {
+        sleep(stage.rng.millis(lag / REPLACEMENTS + 1)).await;
+        let client = stage.rng.pick(&[1, 2]);
+        shutdowns.push(roll_over(stage, client));
     }
+
+    pass(lag).await;
+    count(PAUSE_CHECKED);
+    stage
+        .expect_lock(PAUSE, OBSERVER, Duration::from_secs(3))
+        .await;
+    shutdowns
+}
+
+/// Draws how late the clients learn of the failover: within 2 s from sentinels or shards, and
+/// within `address_lag` from DNS.
+fn draw_lag(stage: &mut Stage) -> Ms {
+    const LONGEST_GROUP_LAG: Ms = 2000;
+
+    let lag = stage.rng.below(LONGEST_GROUP_LAG);
+    match stage.setup.topology {
+        Some(Topology::Address) => lag * stage.setup.lag / LONGEST_GROUP_LAG,
+        _ => lag,
+    }
+}
+
+/// Starts a new process on the host of `client`, and returns the task that shuts the old one down.
+fn roll_over(stage: &mut Stage, client: usize) -> JoinHandle<()> {
+    let new = stage.start(client);
+    let Process { redlock, life } = std::mem::replace(&mut stage.processes[client], new);
+    stage.note_fault(SHUTDOWN, format!("client {client}"));
+
+    spawn_caller(&life, async move {
+        redlock.shutdown(PATIENT_SHUTDOWN).await.unwrap();
+    })
 }

@@ -28,7 +28,10 @@ const INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Default)]
 pub(super) struct Clients(Arc<Mutex<Vec<WeakProcess>>>);
 
-type WeakProcess = (Weak<Client>, Life);
+struct WeakProcess {
+    client: Weak<Client>,
+    life: Life,
+}
 
 /// A vote that a request counts.
 struct Vote {
@@ -39,85 +42,133 @@ struct Vote {
 
 impl Clients {
     pub(super) fn add(&self, process: &Process) {
-        let client = Arc::downgrade(&process.redlock.client);
-        self.0.lock().unwrap().push((client, process.life.clone()));
+        self.0.lock().unwrap().push(WeakProcess {
+            client: Arc::downgrade(&process.redlock.client),
+            life: process.life.clone(),
+        });
     }
 
-    /// Checks the invariant until it is broken.
+    /// Checks the invariant until it is broken, and reports that once.
     pub(super) async fn watch(self, sim: Sim) {
         let network = sim.with(|world| world.network.clone());
+
         loop {
             sleep(INTERVAL).await;
+
             let clients = self.living();
-            for vote in clients.iter().flat_map(|client| valid_votes(client)) {
-                let fleet = &mut network.state().fleet;
-                let Some((client, server)) = lacks(&vote, &clients, fleet) else {
-                    continue;
-                };
-                let (name, id) = (vote.resource.name(), vote.id);
-                let what =
-                    format!("server {server} can grant {name} to {client}, and lacks {id:?}");
-                return sim.with(|world| world.broken(BACKED, &[], what));
+            let violation = find_violation(&clients, &mut network.state().fleet);
+            if let Some(what) = violation {
+                sim.with(|world| world.broken(BACKED, &[], what));
+                return;
             }
         }
     }
 
+    /// The clients that have neither died nor been dropped.
     fn living(&self) -> Vec<Arc<Client>> {
-        let mut clients = self.0.lock().unwrap();
-        clients.retain(|(client, life)| !life.is_dead() && client.strong_count() > 0);
-        clients
+        let mut processes = self.0.lock().unwrap();
+        processes.retain(|process| !process.life.is_dead() && process.client.strong_count() > 0);
+
+        processes
             .iter()
-            .filter_map(|(client, _)| client.upgrade())
+            .filter_map(|process| process.client.upgrade())
             .collect()
     }
 }
 
+/// Describes a valid vote that a server lacks, although some client would count a new vote from it.
+fn find_violation(clients: &[Arc<Client>], fleet: &mut Fleet) -> Option<String> {
+    for vote in clients.iter().flat_map(|holder| valid_votes(holder)) {
+        for rival in clients {
+            if let Some(violation) = check_vote(&vote, rival, fleet) {
+                return Some(violation);
+            }
+        }
+    }
+    None
+}
+
+/// The votes that a client's requests count now, in all its partitions.
 fn valid_votes(client: &Client) -> Vec<Vote> {
     let mut votes = Vec::new();
+
     for table in client.tables() {
         table.visit(|request, cx| {
-            for node in cx
-                .nodes
-                .indices()
-                .filter(|node| request.counts(*node, cx.now))
-            {
-                votes.push(Vote {
-                    resource: request.resource().clone(),
-                    id: request.id().clone(),
-                    node,
-                });
+            for node in cx.nodes.indices() {
+                if request.counts(node, cx.now) {
+                    votes.push(Vote {
+                        resource: request.resource().clone(),
+                        id: request.id().clone(),
+                        node,
+                    });
+                }
             }
         });
     }
+
     votes
 }
 
-/// A client that would count a new vote from a server that lacks `vote`, and that server.
-fn lacks(vote: &Vote, clients: &[Arc<Client>], fleet: &mut Fleet) -> Option<(String, ServerId)> {
-    clients.iter().find_map(|client| {
-        let (table, [key, _, waiters, _]) = (
-            &client.partition_of(vote.resource.name()).table,
-            vote.resource.keys(),
-        );
-        let (run_id, tag) = table.nodes[vote.node].trusted()?;
-        let server = fleet
-            .servers
-            .iter()
-            .position(|it| format!("{:040x}", it.run_id) == run_id)?;
-        if !fleet.is_running(server) || fleet.servers[server].replication.primary.is_some() {
-            return None;
-        }
-        // A member of a cluster redirects these if it no longer has the hash slot.
-        let mut read = |words: &[&str]| fleet.execute(server, words, |_| 0).0.ok();
-        let (id, owner) = (&**vote.id.text(), read(&["GET", &format!("{tag}{key}")])?);
-        let score = read(&["ZSCORE", &format!("{tag}{waiters}"), id])?;
-        let is_shared = |score: &Value| codec::text(score).is_some_and(|it| it.starts_with('-'));
-        if codec::text(&owner) == Some(id) || is_shared(&score) {
-            return None;
-        }
-        let known = table.known();
-        let is_open =
-            known.session(vote.node).is_ok() && known.grace_end(vote.node) <= table.clock.now();
-        is_open.then(|| (table.settings.client_name.clone().unwrap(), server))
-    })
+/// Describes the violation if the server that `rival` uses lacks `vote`, and could grant to it.
+fn check_vote(vote: &Vote, rival: &Client, fleet: &mut Fleet) -> Option<String> {
+    let name = vote.resource.name();
+    let table = &rival.partition_of(name).table;
+
+    // Only a running primary whose replies count for the rival can grant it anything.
+    let (run_id, key_tag) = table.nodes[vote.node].trusted()?;
+    let server = server_with_run_id(fleet, &run_id)?;
+    let is_replica = fleet.servers[server].replication.primary.is_some();
+    if !fleet.is_running(server) || is_replica {
+        return None;
+    }
+
+    if has_vote(fleet, server, &key_tag, vote)? {
+        return None;
+    }
+
+    // The server may lack votes for as long as the rival takes its term to be closed.
+    let known = table.known();
+    let is_connected = known.session(vote.node).is_ok();
+    if !is_connected || table.clock.now() < known.grace_end(vote.node) {
+        return None;
+    }
+
+    let rival = table.settings.client_name.as_ref().unwrap();
+    let id = &vote.id;
+    Some(format!(
+        "server {server} can grant {name} to {rival}, and lacks {id:?}"
+    ))
+}
+
+/// Whether a server has a vote, in keys that begin with `key_tag`. Returns `None` if the server
+/// refuses to tell, as a member of a cluster does when it no longer has the hash slot.
+fn has_vote(fleet: &mut Fleet, server: ServerId, key_tag: &str, vote: &Vote) -> Option<bool> {
+    let [lock, _queue, waiters, _counter] = vote.resource.keys();
+    let id: &str = vote.id.text();
+
+    let owner = query(fleet, server, &["GET", &format!("{key_tag}{lock}")])?;
+    let score = query(
+        fleet,
+        server,
+        &["ZSCORE", &format!("{key_tag}{waiters}"), id],
+    )?;
+
+    // A shared vote is listed among the waiters, with a negative score.
+    let has_exclusive_vote = codec::text(&owner) == Some(id);
+    let has_shared_vote = codec::text(&score).is_some_and(|score| score.starts_with('-'));
+    Some(has_exclusive_vote || has_shared_vote)
+}
+
+/// Runs a command on a server, without the network. Returns `None` for an error.
+fn query(fleet: &mut Fleet, server: ServerId, words: &[&str]) -> Option<Value> {
+    let (reply, _messages) = fleet.execute(server, words, |_| 0);
+    reply.ok()
+}
+
+/// The server whose current process has this run id, as `INFO` shows it.
+pub(super) fn server_with_run_id(fleet: &Fleet, run_id: &str) -> Option<ServerId> {
+    fleet
+        .servers
+        .iter()
+        .position(|server| format!("{:040x}", server.run_id) == run_id)
 }

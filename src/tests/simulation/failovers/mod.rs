@@ -1,16 +1,24 @@
-//! Failovers: the real client on one replicated deployment of each topology, or on a lone server
-//! that restarts.
+//! Failovers: the real client on replicated servers of each topology, or on a lone server that
+//! restarts.
 //!
-//! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of
-//! waiters through one failover, has others attempt a `takeover` from a holder that stays behind,
-//! has clients come and go as in a `deploy`, runs a scheduled job at `ticks`, takes a queue through
-//! an `outage` without a failover, measures the `pauses` of busy queues, or plays a `plot`.
-//! `SCENARIO` chooses one. The validators judge what the callers see, and [`invariant`] watches the
-//! servers. All faults stay within the assumptions.
+//! A run draws a [`Scenario`] and a [`Setup`](setup::Setup), starts the servers and the clients on
+//! a [`Stage`], and plays the scenario. `SCENARIO=name` chooses the scenario. All faults stay
+//! within the assumptions of the guarantees, so any violation is a bug.
+//!
+//! | role | modules |
+//! |---|---|
+//! | the servers, the clients and their settings | [`setup`], [`stage`] |
+//! | what befalls them | [`group`] has the failovers, and [`faults`] the rest |
+//! | what the clients do | [`work`] |
+//! | random scenarios | [`storm`], [`queue`], [`takeover`], [`deploy`], [`ticks`], [`pauses`] |
+//! | scripted attacks on single rules | [`plots`] |
+//! | the judges | [`validators`] for what the callers see, and [`invariant`] for the servers |
+//! | single cases, outside the sweep | [`directed`] |
 
 mod deploy;
 mod directed;
-mod events;
+mod faults;
+mod group;
 mod invariant;
 mod pauses;
 mod plots;
@@ -24,74 +32,37 @@ mod ticks;
 mod validators;
 mod work;
 
-use std::{sync::Arc, time::Duration};
-
-use futures::future::join_all;
-use tokio::{
-    task::JoinHandle,
-    time::{sleep, timeout},
-};
-
 pub(super) use self::work::hold;
-use self::{
-    events::{
-        BLIND, CRASH, CUT, DNS, Group, HANG, LOSS, OTHER_RESTARTS, PLANNED, PLOTTED,
-        PRIMARY_RESTARTS, RESET, RESTART, SLOT_MOVE, SPLIT, STALL, STRANDED, SYNC, Truth, blind,
-        cut, disturb, stall,
-    },
-    invariant::{BACKED, Clients},
-    scenario::play,
-    setup::{Proxy, Setup},
-    stage::Stage,
-    validators::{PROMISES, check_kept, check_order},
-};
+use self::{group::Failover, scenario::Scenario, stage::Stage};
 use super::{
-    chaos,
-    count::{self, count},
-    history::{Call, History, Kind, Ms, Settings, What},
-    life::{Life, Part},
-    promises,
+    count,
+    history::{History, What},
     rng::SeededRng,
-    routes,
-    run::{self, Outcome, Process},
-    server::SEMAPHORES,
-    work::Worker,
-    world::{Sim, World},
-};
-use crate::{
-    Builder, FifoRedlock, LockGuard, Recovery,
-    node::failover::timing::TermTiming,
-    proto::timing::as_millis,
-    testing::{
-        Topology,
-        deployment::{Deployment, ENDPOINT},
-        network::{Network, NetworkState},
-        server::{SERVICE, ServerMode, host_name},
-    },
+    run::{self, Outcome},
 };
 
-/// What must occur in a sweep.
+/// What must occur in a sweep. A case that never occurs is not tested.
 pub(super) const EXPECTED: &[&str] = &[
-    CRASH,
-    SPLIT,
-    PLANNED,
-    PLOTTED,
-    SLOT_MOVE,
-    STRANDED,
-    RESTART,
-    PRIMARY_RESTARTS,
-    OTHER_RESTARTS,
-    HANG,
-    LOSS,
-    CHURN,
-    DEPLOY,
-    STALL,
-    CUT,
-    BLIND,
-    DNS,
-    RESET,
-    "failback",
-    "a proxy moves a connection",
+    Failover::Crash.label(),
+    Failover::Split.label(),
+    Failover::Planned.label(),
+    Failover::SlotMove.label(),
+    Failover::Restart.label(),
+    group::STRANDED,
+    group::PRIMARY_RESTARTS,
+    group::OTHER_RESTARTS,
+    group::FAILBACK,
+    group::PROXY_SWITCHES,
+    faults::HANG,
+    faults::LOSS,
+    faults::STALL,
+    faults::CUT,
+    faults::BLIND,
+    faults::DNS,
+    faults::RESET,
+    storm::CHURN,
+    queue::OUTAGE,
+    deploy::SHUTDOWN,
     ticks::RAN,
     pauses::REPLICA_REMOVED,
     pauses::REPLICA_ADDED,
@@ -101,31 +72,34 @@ pub(super) const EXPECTED: &[&str] = &[
     pauses::RECONNECT,
     pauses::FRESH_SENTINEL,
     pauses::NO_CLIENT,
-    OUTAGE,
-    "order checked",
-    "pause checked",
-    "a term has opened early",
+    plots::FAILOVER,
+    validators::ORDER_CHECKED,
+    validators::PAUSE_CHECKED,
+    stage::OPENED_EARLY,
 ];
-
-const CHURN: &str = "a client ends, and another one starts";
-
-const DEPLOY: &str = "a client shuts down during a failover";
-
-const OUTAGE: &str = "all clients lose their connections";
-
-const CLIENTS: usize = 3;
-
-/// Longer than all that is left to do once the faults have ended.
-const SETTLED: Duration = Duration::from_secs(180);
 
 /// Runs `seed` from beginning to end.
 pub(super) fn run(seed: u64) -> Outcome {
     let history = run::in_virtual_time(seed, play(SeededRng::new(seed)));
-    let violations = promises::violations(&history).filter(|it| PROMISES.contains(&it.promise));
+    let violations = validators::violations(&history);
+
     Outcome {
-        violations: violations.collect(),
         history,
+        violations,
         counts: count::take(),
         beyond: None,
     }
+}
+
+/// Sets the stage for one scenario, plays it, and returns what happened.
+async fn play(mut rng: SeededRng) -> History {
+    let scenario = Scenario::choose(&mut rng);
+    let setup = scenario.draw_setup(&mut rng);
+
+    let mut stage = Stage::new(setup, rng).await;
+    let title = format!("{}, {setup:?}", scenario.name());
+    stage.sim.note(What::Plays(title));
+
+    let tasks = scenario.play(&mut stage).await;
+    stage.settle(tasks).await
 }

@@ -1,77 +1,131 @@
-//! The scenario `storm`.
+//! Failovers, restarts and other faults at random, while clients come and go and use every kind of
+//! lock.
 
-use super::*;
+use std::time::Duration;
 
-impl Stage {
-    /// Has failovers, restarts and other faults befall clients that come and go, and use every kind
-    /// of lock.
-    pub(super) async fn storm(&mut self) -> Vec<JoinHandle<()>> {
-        let end = self.sim.now() + 60_000;
-        let mut tasks = Vec::from_iter((0..CLIENTS).map(|client| self.work(client, end)));
-        let [failovers, restarts, churn] =
-            [[10, 20, 50], [0, 5, 20], [0, 10, 30]].map(|it| self.rng.pick(&it));
-        while self.sim.now() < end {
-            sleep(self.rng.millis(3000)).await;
-            let (kind, lags, node) = (
-                self.kind(),
-                self.lags(),
-                self.rng.below(self.setup.nodes as u64),
-            );
-            let group = self
-                .others
-                .get(node as usize)
-                .unwrap_or(&self.group)
-                .clone();
-            if self.rng.is(churn) {
-                let client = self.rng.below(CLIENTS as u64) as usize;
-                self.replace(client);
-                tasks.push(self.work(client, end));
-            }
-            self.sim.with(|world| match () {
-                () if world.rng.is(failovers) => {
-                    let shard = group.busy_shard(world);
-                    group.fail_over(world, kind, shard, &lags);
-                }
-                () if kind != RESTART && world.rng.is(restarts) => group.restart_any(world, &lags),
-                () => disturb(world),
-            });
+use tokio::{task::JoinHandle, time::sleep};
+
+use super::{
+    faults,
+    group::{Failover, Group},
+    setup::CLIENTS,
+    stage::Stage,
+    work::{is_shut_down, spawn_caller},
+};
+use crate::{
+    FifoRedlock,
+    tests::simulation::{
+        chaos, history::Ms, life::Life, rng::SeededRng, run::Process, work::Worker,
+    },
+};
+
+pub(super) const CHURN: &str = "a client ends, and another one starts";
+
+const DURATION: Ms = 60_000;
+
+/// The ttls of the workers' requests.
+const TTLS: [Ms; 4] = [400, 2500, 5000, 10_000];
+
+/// Injects a fault every few seconds for [`DURATION`]. Returns the clients' tasks.
+pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
+    let end = stage.sim.now() + DURATION;
+    let mut tasks = Vec::new();
+    for client in 0..CLIENTS {
+        tasks.push(start_work(stage, client, end));
+    }
+
+    // The rates differ between runs, so that some storms leave the servers time to recover.
+    let failover_percent = stage.rng.pick(&[10, 20, 50]);
+    let restart_percent = stage.rng.pick(&[0, 5, 20]);
+    let churn_percent = stage.rng.pick(&[0, 10, 30]);
+
+    while stage.sim.now() < end {
+        sleep(stage.rng.millis(3000)).await;
+        let kind = stage.draw_failover();
+        let lags = stage.draw_lags();
+        let group = draw_group(stage);
+
+        if stage.rng.is(churn_percent) {
+            let client = stage.draw_client();
+            end_process(stage, client);
+            stage.replace(client);
+            tasks.push(start_work(stage, client, end));
         }
-        tasks
-    }
 
-    /// Lets a client contend for every kind of lock until `end`. It also keeps a lock of its own,
-    /// so that there is always a valid vote to lose.
-    pub(super) fn work(&mut self, client: usize, end: Ms) -> JoinHandle<()> {
-        let (Process { redlock, life }, ttls) =
-            (self.processes[client].clone(), [400, 2500, 5000, 10_000]);
-        let worker =
-            Worker::of_every_kind(&self.sim, client, &redlock, self.rng.fork(), &ttls, end);
-        let own = keep_own_lock(redlock, client, self.rng.fork());
-        let task = async move {
-            tokio::select! {
-                biased;
-                () = worker.run() => {}
-                () = own => {}
+        // For a lone server, the failover is itself a restart.
+        let has_replicas = kind != Failover::Restart;
+        stage.sim.with(|world| {
+            if world.rng.is(failover_percent) {
+                let shard = group.busy_shard(world);
+                group.fail_over(world, kind, shard, &lags);
+            } else if has_replicas && world.rng.is(restart_percent) {
+                group.restart_any(world, &lags);
+            } else {
+                faults::disturb(world);
             }
-        };
-        tokio::spawn(life.gate(Part::Callers, Box::pin(task)))
+        });
     }
+    tasks
+}
+
+/// Draws one of the clients' nodes.
+fn draw_group(stage: &mut Stage) -> Group {
+    let index = stage.rng.below(stage.setup.nodes as u64) as usize;
+    let group = stage.other_groups.get(index).unwrap_or(&stage.group);
+    group.clone()
+}
+
+/// Kills the process on the host of `client`, or begins to shut it down with a random time limit.
+fn end_process(stage: &mut Stage, client: usize) {
+    let Process { redlock, life } = stage.processes[client].clone();
+    let limit = stage.rng.millis(8000);
+    let is_killed = stage.rng.is(40);
+
+    stage.sim.with(|world| {
+        world.fault(CHURN, format!("client {client}, killed: {is_killed}"));
+        chaos::resume(world, client);
+        if is_killed {
+            chaos::die(world, client, String::new());
+            world.lives[client] = Life::default();
+        }
+    });
+
+    // The task of a process that was killed is never polled.
+    spawn_caller(&life, async move {
+        let _ = redlock.shutdown(limit).await;
+    });
+}
+
+/// Lets a client contend for every kind of lock until `end`. It also keeps a lock of its own, so
+/// that there is always a valid vote to lose.
+fn start_work(stage: &mut Stage, client: usize, end: Ms) -> JoinHandle<()> {
+    let Process { redlock, life } = stage.processes[client].clone();
+    let worker = Worker::of_every_kind(&stage.sim, client, &redlock, stage.rng.fork(), &TTLS, end);
+    let own_lock = keep_own_lock(redlock, client, stage.rng.fork());
+
+    spawn_caller(&life, async move {
+        tokio::select! {
+            biased;
+            () = worker.run() => {}
+            () = own_lock => {}
+        }
+    })
 }
 
 /// Holds a lock that no other host wants, and takes it again whenever it is lost. Returns when the
 /// client is shut down.
-pub(super) async fn keep_own_lock(redlock: FifoRedlock, client: usize, mut rng: SeededRng) {
-    while !redlock.client.table.is_shut_down() {
-        let request = redlock.lock(
-            format!("own{client}"),
-            Duration::from_secs(rng.pick(&[10, 30])),
-        );
-        let request = request.min_hold(Duration::from_secs(rng.pick(&[0, 0, 0, 20])));
+async fn keep_own_lock(redlock: FifoRedlock, client: usize, mut rng: SeededRng) {
+    while !is_shut_down(&redlock) {
+        let ttl = Duration::from_secs(rng.pick(&[10, 30]));
+        let min_hold = Duration::from_secs(rng.pick(&[0, 0, 0, 20]));
+        let request = redlock.lock(format!("own{client}"), ttl).min_hold(min_hold);
         let Ok(mut ticket) = request.wait_forever().enqueue().await else {
             return;
         };
+
         // A ticket that has been granted renews its vote in another way than a guard does.
         sleep(rng.millis(4000)).await;
+
         let Ok(guard) = ticket.acquire().await else {
             return;
         };

@@ -4,134 +4,209 @@
 //! process for each tick, which may end the moment that it has the guard. Each tick has a name of
 //! its own, so that ticks can follow each other closely.
 
-use super::*;
-use crate::Error;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::{task::JoinHandle, time::sleep};
+
+use super::{
+    faults::{self, Blocks},
+    setup::CLIENTS,
+    stage::{PATIENT_SHUTDOWN, Stage, pass},
+};
+use crate::{
+    Builder, Error, FifoRedlock, LockGuard,
+    node::timing::SILENT_REPLICA,
+    proto::timing::as_millis,
+    tests::simulation::{
+        count::count,
+        run::{self, Process},
+        world::{Sim, World},
+    },
+};
 
 pub(super) const RAN: &str = "a tick has run";
 
 const TICKS: u64 = 8;
+const TTL: Duration = Duration::from_secs(10);
 const MIN_HOLD: Duration = Duration::from_secs(120);
 const SERVER_WAIT: Duration = Duration::from_secs(60);
-
-/// The kind of request that uses `lock_all`.
-const SEVERAL_NAMES: u64 = 2;
 
 /// The host that starts a process for each tick.
 const CRON: usize = CLIENTS - 1;
 
+/// One host's attempt at a tick. Its outcome says whether the host has run the job.
+type Attempt = JoinHandle<Result<bool, Error>>;
+
+/// One run of the job.
+#[derive(Clone, Copy)]
+struct Tick {
+    number: u64,
+    guarded_by: Guard,
+}
+
+/// The kind of request that keeps the other hosts from running the job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Guard {
+    Lock,
+    Permit,
+    SeveralNames,
+}
+
 /// Plays the ticks, and returns the tasks that judge them.
 pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     // Sometimes no service runs, so that no member notices a replica leave.
-    let hosts = if stage.rng.is(25) {
+    let has_no_service = stage.rng.is(25);
+    let hosts = if has_no_service {
+        shut_down_services(stage).await;
         [CRON; CLIENTS]
     } else {
         [0, 1, CRON]
     };
-    if hosts[0] == CRON {
-        join_all(
-            stage
-                .processes
-                .drain(..)
-                .map(async |it| it.redlock.shutdown(SERVER_WAIT).await),
-        )
-        .await;
-    }
-    let (period, fails_at) = (stage.rng.pick(&[300, 1500]), stage.rng.below(TICKS));
+
+    let period = stage.rng.pick(&[300, 1500]);
+    let failover_tick = stage.rng.below(TICKS);
     let mut judges = Vec::new();
-    for tick in 0..TICKS {
-        let kind = stage.rng.below(3);
-        let tries = hosts.map(|host| attempt(stage, host, format!("tick{tick}"), kind));
-        judges.push(tokio::spawn(judge(stage.sim.clone(), tick, kind, tries)));
-        if tick == fails_at {
-            // A replica that is silent for longer counts as hung.
-            let (kind, lags, lag) = (stage.kind(), stage.lags(), stage.rng.below(2000));
-            stage.stall_replicas(lag);
-            sleep(stage.rng.millis(20)).await;
-            stage.fail_over(kind, &lags);
+    for number in 0..TICKS {
+        let guarded_by = stage
+            .rng
+            .pick(&[Guard::Lock, Guard::Permit, Guard::SeveralNames]);
+        let tick = Tick { number, guarded_by };
+        let attempts = hosts.map(|host| start_attempt(stage, host, tick));
+        judges.push(tokio::spawn(judge(stage.sim.clone(), tick, attempts)));
+
+        if number == failover_tick {
+            fail_over_to_a_lagging_replica(stage).await;
         } else if stage.rng.is(30) {
-            stage.sim.with(disconnect);
+            stage.sim.with(disturb_one_client);
         }
-        sleep(Duration::from_millis(period)).await;
+        pass(period).await;
     }
-    if stage.processes.is_empty() {
+
+    // The end of a run needs a client, which must not be a member while the attempts wait.
+    if has_no_service {
         sleep(SERVER_WAIT).await;
         stage.processes.push(stage.start(0));
     }
     judges
 }
 
-/// One host's attempt at a tick. Its outcome says whether it has run the job.
-fn attempt(
-    stage: &mut Stage,
-    host: usize,
-    name: String,
-    kind: u64,
-) -> JoinHandle<Result<bool, Error>> {
-    let late = Duration::from_millis(stage.rng.pick(&[0, 0, 40, 5000]));
-    let (sim, is_abrupt) = (stage.sim.clone(), stage.rng.is(50));
-    let (service, builder) = (
-        stage.processes.get(host).cloned(),
-        stage.builder(&stage.urls()),
-    );
-    tokio::spawn(async move {
-        sleep(late).await;
-        let Process { redlock, life } = match service.filter(|_| host != CRON) {
-            Some(service) => service,
-            None => {
-                let usual = sim.with(|world| std::mem::take(&mut world.lives[CRON]));
-                let process = run::start_client(&sim, CRON, builder);
-                sim.with(|world| world.lives[CRON] = usual);
-                process
-            }
-        };
-        let ttl = Duration::from_secs(10);
-        let request = match kind {
-            0 => redlock.lock(name, ttl),
-            1 => redlock.semaphore(name, 1).acquire(ttl),
-            _ => redlock.lock_all([format!("{name}a"), format!("{name}b")], ttl),
-        };
-        let guard = request
-            .min_hold(MIN_HOLD)
-            .wait_for_servers(SERVER_WAIT)
-            .try_acquire()
-            .await;
-        let has_run = guard.as_ref().map(Option::is_some).map_err(Clone::clone);
-        if host == CRON && is_abrupt && matches!(has_run, Ok(true)) {
-            life.end();
-        } else if host == CRON {
-            drop(guard);
-            let _ = redlock.shutdown(Duration::from_secs(25)).await;
+async fn shut_down_services(stage: &mut Stage) {
+    let services = stage.processes.drain(..);
+    join_all(services.map(async |service| service.redlock.shutdown(SERVER_WAIT).await)).await;
+}
+
+/// Fails over while the attempts that have just begun are storing their holds.
+async fn fail_over_to_a_lagging_replica(stage: &mut Stage) {
+    let kind = stage.draw_failover();
+    let lags = stage.draw_lags();
+
+    // A replica that is silent for longer counts as hung. Its last acknowledgement may be a second
+    // old already.
+    let longest_stall = as_millis(SILENT_REPLICA) - 1000;
+    let stall = stage.rng.below(longest_stall);
+    stage.stall_replicas(stall);
+
+    sleep(stage.rng.millis(20)).await;
+    stage.fail_over(kind, &lags);
+}
+
+/// Resets or cuts all connections of one client.
+fn disturb_one_client(world: &mut World) {
+    let client = world.rng.below(CLIENTS as u64) as usize;
+    let cut_for = world.rng.pick(&[None, Some(3000), Some(12_000)]);
+    let blocks = Blocks::draw(&mut world.rng);
+
+    for server in faults::all_servers(world) {
+        match cut_for {
+            Some(lasts) => faults::cut(world, client, server, blocks, lasts),
+            None => world.reset(client, server),
         }
-        has_run
+    }
+}
+
+/// Lets a host try the job as soon as its own clock reaches the tick.
+fn start_attempt(stage: &mut Stage, host: usize, tick: Tick) -> Attempt {
+    let clock_behind = stage.rng.pick(&[0, 0, 40, 5000]);
+    let exits_abruptly = stage.rng.is(50);
+
+    if host == CRON {
+        let sim = stage.sim.clone();
+        let builder = stage.builder();
+        return tokio::spawn(async move {
+            pass(clock_behind).await;
+            attempt_in_new_process(&sim, builder, tick, exits_abruptly).await
+        });
+    }
+
+    let service = stage.processes[host].redlock.clone();
+    tokio::spawn(async move {
+        pass(clock_behind).await;
+        let guard = tick.try_acquire(&service).await?;
+        Ok(guard.is_some())
     })
 }
 
-/// A tick must run once, or else somebody must have got an error.
-async fn judge(sim: Sim, tick: u64, kind: u64, tries: [JoinHandle<Result<bool, Error>>; CLIENTS]) {
-    let outcomes = Vec::from_iter(join_all(tries).await.into_iter().map(Result::unwrap));
-    match outcomes.iter().filter(|it| matches!(it, Ok(true))).count() {
-        1 => count(RAN),
-        0 if outcomes.iter().any(Result::is_err) => {}
-        // Simultaneous tries for several names can all fail (L3).
-        0 if kind == SEVERAL_NAMES => {}
-        _ => sim.with(|world| world.broken("S10", &[], format!("tick {tick}: {outcomes:?}"))),
+/// Starts a process that tries the job once. If it `exits_abruptly`, it dies as soon as it has the
+/// guard, so nobody can restore its hold after a failover.
+async fn attempt_in_new_process(
+    sim: &Sim,
+    builder: Builder,
+    tick: Tick,
+    exits_abruptly: bool,
+) -> Result<bool, Error> {
+    // The process gets a life of its own, so that its end spares the others on its host.
+    let hosts_life = sim.with(|world| std::mem::take(&mut world.lives[CRON]));
+    let Process { redlock, life } = run::start_client(sim, CRON, builder);
+    sim.with(|world| world.lives[CRON] = hosts_life);
+
+    let outcome = tick.try_acquire(&redlock).await;
+    if exits_abruptly && matches!(outcome, Ok(Some(_))) {
+        life.end();
+        return Ok(true);
+    }
+
+    // This drops the guard, for which the shutdown would wait.
+    let has_run = outcome.map(|guard| guard.is_some());
+    let _ = redlock.shutdown(PATIENT_SHUTDOWN).await;
+    has_run
+}
+
+impl Tick {
+    async fn try_acquire(self, redlock: &FifoRedlock) -> Result<Option<LockGuard>, Error> {
+        let name = format!("tick{}", self.number);
+        let request = match self.guarded_by {
+            Guard::Lock => redlock.lock(name, TTL),
+            Guard::Permit => redlock.semaphore(name, 1).acquire(TTL),
+            Guard::SeveralNames => redlock.lock_all([format!("{name}a"), format!("{name}b")], TTL),
+        };
+
+        let request = request.min_hold(MIN_HOLD).wait_for_servers(SERVER_WAIT);
+        request.try_acquire().await
     }
 }
 
-/// Resets or cuts one client's connections.
-fn disconnect(world: &mut World) {
-    let (client, lasts) = (
-        world.rng.below(CLIENTS as u64) as usize,
-        world.rng.pick(&[0, 3000, 12_000]),
-    );
-    let directions = world
-        .rng
-        .pick(&[[true, false], [false, true], [true, true]]);
-    let servers = world.network.state().fleet.servers.len();
-    for server in 0..servers {
-        match lasts {
-            0 => world.reset(client, server),
-            _ => cut(world, (client, server), directions, lasts),
-        }
+/// Reports a tick that ran twice, or that did not run although no host got an error.
+async fn judge(sim: Sim, tick: Tick, attempts: [Attempt; CLIENTS]) {
+    let ends = join_all(attempts).await;
+    let outcomes: Vec<_> = ends.into_iter().map(Result::unwrap).collect();
+
+    let runs = outcomes
+        .iter()
+        .filter(|outcome| matches!(outcome, Ok(true)))
+        .count();
+    if runs == 1 {
+        count(RAN);
+        return;
     }
+
+    // Simultaneous tries for several names can all fail (L3).
+    let may_be_missed =
+        outcomes.iter().any(Result::is_err) || tick.guarded_by == Guard::SeveralNames;
+    if runs == 0 && may_be_missed {
+        return;
+    }
+
+    let what = format!("tick {}: {outcomes:?}", tick.number);
+    sim.with(|world| world.broken("S10", &[], what));
 }
