@@ -1,76 +1,85 @@
-//! A distributed lock on Redis or Valkey, for Tokio. Requests are served in the order in which they
-//! arrive, and the lock is held until its guard is dropped.
+//! A fair distributed lock for Tokio, on Redis or Valkey. It is like `tokio::sync::Mutex`, but works
+//! across processes and machines: callers wait in a queue, and whoever asked first is served first.
 //!
-//! ```
+//! ```no_run
 //! use redlock_fifo::FifoRedlock;
 //! use std::time::Duration;
 //!
-//! # #[tokio::main(flavor = "current_thread")]
+//! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let redlock = FifoRedlock::in_memory(3);
-//! # if false {
-//! let redlock = FifoRedlock::connect("redis://my-redis").await?;
-//! # }
-//! let invoice = redlock.lock("invoice:42", Duration::from_secs(10));
-//! // Waits in the queue, and stops the work if the lock is lost.
-//! invoice.run(|lease| send_invoice(lease.fencing_token())).await??;
-//! # async fn send_invoice(_: u64) -> Result<(), std::io::Error> { Ok(()) }
+//! let redlock = FifoRedlock::connect("redis://127.0.0.1").await?;
+//!
+//! let guard = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
+//! println!("No other process has invoice 42 now.");
+//! drop(guard);
+//!
+//! // Waits until Redis has confirmed the release.
+//! redlock.shutdown(Duration::from_secs(25)).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
+//! You hold the lock until you drop the guard, however long that takes. The ten seconds are the
+//! lock's *ttl*, its time to live in Redis. The client keeps renewing the lock in the background,
+//! so the ttl only decides how long the lock stays taken if your process dies.
+//!
+//! `lock` gives up if the queue does not move for 12 s. Add
+//! [`.wait_forever()`](LockRequest::wait_forever) or
+//! [`.wait_timeout(duration)`](LockRequest::wait_timeout) to change that.
+//!
+//! Unlike a mutex, a distributed lock can be lost while you hold it. These pages therefore call a
+//! holder's claim on a lock its *lease*. [`run`](LockRequest::run) stops your work when the lease
+//! is lost, before anyone else gets the lock.
+//!
+//! # Which call
+//!
 //! | you want | call |
 //! |---|---|
-//! | one job at a time, stopped when the lock is lost | [`lock(name, ttl)`](FifoRedlock::lock)[`.run(work)`](LockRequest::run) |
-//! | a guard to drop when done | [`lock(name, ttl).await`](FifoRedlock::lock) |
-//! | a place in the queue and its position | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
+//! | a guard to drop when you are done | [`lock(name, ttl).await`](FifoRedlock::lock) |
+//! | work that stops if the lock is lost | [`lock(name, ttl).run(work)`](LockRequest::run) |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
-//! | a scheduled job once per tick | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
+//! | to see your position in the queue | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
+//! | a scheduled job that only one replica runs | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
-//! | many readers, one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
-//! | at most *n* at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
-//! | one leader | [`lock(name, ttl).lead(work)`](LockRequest::lead) |
+//! | many readers or one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
+//! | at most *n* holders at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
+//! | one leader among your replicas | [`lock(name, ttl).lead(work)`](LockRequest::lead) |
 //! | to see the holders and the waiters, or find the leader | [`admin`](FifoRedlock::admin) |
 //! | to start while Redis is down | [`connect_lazy`](Builder::connect_lazy), and [`health`](FifoRedlock::health) for `/healthz` |
 //! | to stop on SIGTERM | [`shutdown`](FifoRedlock::shutdown) |
 //!
-//! By default, a request gives up after 12 s at the same position in the queue. If the holder may
-//! work for longer, add [`.wait_forever()`](LockRequest::wait_forever) or
-//! [`.wait_timeout(d)`](LockRequest::wait_timeout) to the request. Guards renew themselves, so the
-//! ttl need not cover the job. The ttl is how long a crashed holder blocks others.
-//!
-//! Start with the [recipes](docs::recipes). The [manual](docs) also covers settings, monitoring and
-//! troubleshooting.
+//! The [recipes](docs::recipes) show these calls at work. The [manual](docs) has all other topics.
 //!
 //! # What it promises
 //!
-//! - A lock has one exclusive holder or any number of readers, provided clocks drift by at most 1 %
-//!   and you stop when the lease is [lost](LockGuard::lost). [`run`](LockRequest::run) stops the
-//!   work for you.
-//! - Each exclusive holder gets a higher [fencing token](LockGuard::fencing_token), so a store can
-//!   reject late writes.
-//! - Requests are served in the order in which they arrived, however many wait. A waiter whose
-//!   process has ended usually delays nobody.
-//! - A lease is extended in the background until its guard is dropped, and is reported
-//!   [lost](LockGuard::lost) before anyone else can get it.
-//! - A cancelled wait leaves nothing behind. A [`Ticket`] keeps its place across cancelled waits.
-//! - A failover of a managed primary, Sentinel or a cluster causes no second holder, under the
-//!   conditions in [*Which Redis?*](docs::which_redis)
-//! - Locking continues while a minority of the nodes hangs or is down.
+//! - A lock has one exclusive holder or any number of readers, provided that you stop when the
+//!   lease is [lost](LockGuard::lost).
+//! - Requests are served in the order in which they arrived. A waiter whose process has ended
+//!   usually delays nobody.
+//! - A cancelled wait leaves nothing behind.
+//! - A restart or a failover of Redis causes no second holder.
 //!
-//! Each promise has a number and tests; see the [guarantees](docs::guarantees).
+//! The [guarantees](docs::guarantees) give the exact promises, and their assumptions.
 //!
-//! # Limits
+//! # Which Redis
 //!
-//! Set `maxmemory-policy noeviction`, or a full server can drop a lock. A lock's name is its Redis
-//! key, so set [`key_prefix`](Builder::key_prefix) if your data could have the same names.
+//! Use Redis 6.2 or newer, or Valkey: a single server, a managed Redis, Sentinel, a cluster, or
+//! several independent servers. Each URL is called a *node*. A lock needs a *quorum*, which is
+//! more than half of the nodes. With one URL, that node is the quorum.
 //!
-//! After a failover, new locks pause for about a second. After a restart, or if a client is missing
-//! in a failover, they [pause](docs::which_redis) for 30 to 43 s.
+//! - Set `maxmemory-policy noeviction`, or a full server can drop a lock that is held.
+//! - A lock's name is its Redis key. If the server holds other data, set
+//!   [`key_prefix`](Builder::key_prefix).
+//! - A server that has just started grants no lock for 30 s, unless it is on `localhost`. After a
+//!   failover, locks usually pause for a second or two.
 //!
-//! A process that is paused between a check and a write can write after its lease has ended, so let
-//! the store compare fencing tokens. Not supported: re-entrance, upgrading a reader to a writer,
-//! priorities, and blocking calls.
+//! [Deploying](docs::deploying) has a checklist for each set-up, and the cost of each event.
+//!
+//! # What it does not do
+//!
+//! It cannot stop a paused process from writing after its lock has expired, so let your database
+//! check the [fencing token](LockGuard::fencing_token). It has no re-entrant locks, no upgrade from
+//! reader to writer, no priorities and no blocking calls.
 //!
 //! # Features
 //!
@@ -78,11 +87,11 @@
 //!
 //! - `cli` builds `redlock-fifo`, a [tool for operators](docs::operating). It also adds a hidden
 //!   module for that tool, which is not part of the API.
-//! - `metrics` reports [metrics](docs::monitoring) through the `metrics` facade.
+//! - `metrics` reports [metrics](docs::operating#monitoring) through the `metrics` facade.
 //! - `serde` adds `Config`, which reads the settings from a file or the environment.
 //! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C
 //!   compiler.
-//! - `tls-ring` and `tls-aws-lc-rs` enable [`rediss://` URLs](docs::settings#tls), using rustls
+//! - `tls-ring` and `tls-aws-lc-rs` enable [`rediss://` URLs](docs::deploying#tls), using rustls
 //!   with that crypto provider. `tls` uses only the one that the process has installed.
 //!
 //! # Runtimes
@@ -137,22 +146,16 @@ pub use settings::Credentials;
 #[doc = include_str!("docs/README.md")]
 pub mod docs {
     #[doc = include_str!("docs/links.md")]
-    // The code on this page and on `monitoring` is a copy of programs in `examples`, and is
-    // compiled there.
+    // The code on this page and on `operating` is a copy of programs in `examples`, and is compiled
+    // there.
     #[cfg_attr(not(doctest), doc = include_str!("docs/recipes.md"))]
     pub mod recipes {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/which_redis.md")]
-    pub mod which_redis {}
+    #[doc = include_str!("docs/deploying.md")]
+    pub mod deploying {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/settings.md")]
-    pub mod settings {}
-    #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/operating.md")]
+    #[cfg_attr(not(doctest), doc = include_str!("docs/operating.md"))]
     pub mod operating {}
-    #[doc = include_str!("docs/links.md")]
-    #[cfg_attr(not(doctest), doc = include_str!("docs/monitoring.md"))]
-    pub mod monitoring {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/testing.md")]
     pub mod testing {}
@@ -174,9 +177,6 @@ pub mod docs {
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/performance.md")]
     pub mod performance {}
-    #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/comparison.md")]
-    pub mod comparison {}
 }
 
 /// The README's examples are compiled with the others.

@@ -19,6 +19,10 @@ use crate::{
 
 /// Builds a [`FifoRedlock`] from nodes and settings.
 ///
+/// The defaults suit locks that are held for milliseconds to minutes, on servers a few milliseconds
+/// away. Most services change only [`key_prefix`](Self::key_prefix),
+/// [`wait_timeout`](Self::wait_timeout) and [`max_hold`](Self::max_hold).
+///
 /// Settings that also exist in the Python project `redlock-fifo` have the same names, defaults and
 /// meaning. To read them from a file, see `Config` (feature `serde`). Each `connect` creates a
 /// separate client.
@@ -30,9 +34,9 @@ use crate::{
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), redlock_fifo::BuildError> {
 /// let redlock = redlock_fifo::FifoRedlock::builder()
-///     .nodes(["redis://a", "redis://b", "redis://c"])
+///     .nodes("redis://my-redis")
 ///     .key_prefix("billing:")
-///     .fifo_queue_length(1000)
+///     .wait_timeout(Duration::from_secs(5))
 ///     .connect()
 ///     .await?;
 /// # Ok(())
@@ -64,7 +68,7 @@ impl Builder {
     /// | a local server | `redis+unix:///path` |
     ///
     /// Percent-encode special characters in passwords, and a `+` in `sentinel_password`.
-    /// Replication and cluster mode are detected; see [*Which Redis?*](crate::docs::which_redis).
+    /// Replication and cluster mode are detected; see [*Deploying*](crate::docs::deploying).
     /// `rediss` in place of `redis` means TLS, with the feature `tls`, and the server's certificate
     /// is always verified. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then
     /// the node is polled, as it cannot push.
@@ -192,8 +196,8 @@ impl Builder {
         self
     }
 
-    /// How long one node may take to reply, at least 10 ms. The timeout is capped at about a third
-    /// of a request's ttl. The time counts from when the command is sent.
+    /// How long one node may take to reply, at least 10 ms. Raise it for distant or overloaded
+    /// servers. The timeout is capped at about a third of a request's ttl.
     ///
     /// Defaults to 500 ms, because that is far above any healthy round trip. The client does not
     /// wait for a slow node when the others make a quorum.
@@ -219,7 +223,8 @@ impl Builder {
         self
     }
 
-    /// The prefix of all keys. A brace in it must belong to a whole `{hash tag}`.
+    /// The prefix of all keys. Set it if the server also holds other data, because a lock's name is
+    /// its key. Use the same value in all clients. A brace in it must belong to a whole `{hash tag}`.
     ///
     /// Defaults to none, so that this crate and other Redlock clients exclude each other under the
     /// same names.
@@ -228,13 +233,18 @@ impl Builder {
         self
     }
 
-    /// How long a server's vote is ignored after a restart, or after a failover in which a client
-    /// does not check in. It must be zero, or above one second. Use the same value in all clients.
-    /// This also caps the lease period: whatever the ttl, a lease is valid for at most this long
-    /// after each renewal, so a longer outage ends it.
+    /// How long new locks wait after a server has restarted, so that the locks it has forgotten can
+    /// expire. The same wait follows a failover in which a client is missing. Use the same value in
+    /// all clients. It must be zero, or above one second.
     ///
-    /// Defaults to 30 s, which covers the usual ttls. Zero turns the grace off. That is safe only
-    /// for servers that have no replicas and lose nothing in a crash (`appendfsync always`).
+    /// This also limits how long an outage a lease can survive. Whatever its ttl, a lease is valid for
+    /// at most this long after each renewal. A lower value therefore
+    /// [shortens the pause](crate::docs::deploying#when-the-full-pause-applies), but lets shorter
+    /// outages end leases.
+    ///
+    /// Defaults to 30 s, which covers the usual ttls. Zero turns the wait off, which suits development
+    /// and CI. In production, zero is safe only for a server that has no replicas and loses nothing in
+    /// a crash (`appendfsync always`).
     pub fn restart_grace(mut self, grace: Duration) -> Self {
         self.settings.timing.restart_grace = grace;
         self
@@ -253,7 +263,8 @@ impl Builder {
 
     /// The number of partitions, from 1 to 256. Each is one hash slot of a cluster, and the names
     /// are spread over them. Use a multiple of the number of shards. Each partition has a
-    /// connection of its own.
+    /// connection of its own. With `cluster-require-full-coverage no`, a shard's failover then
+    /// stops only the locks on that shard.
     ///
     /// **All clients must use the same number**, or they do not exclude each other. To change it,
     /// stop them all.
@@ -299,8 +310,9 @@ impl Builder {
     /// memory, and refresh it elsewhere. If a password that has worked is refused, requests wait for
     /// a new one as they do in an outage.
     ///
-    /// Defaults to the credentials in each node's URL. See [`settings`](crate::docs::settings) for
-    /// how to change a password without losing a lease.
+    /// Defaults to the credentials in each node's URL. The
+    /// [manual](crate::docs::deploying#passwords-and-permissions) shows how to change a password
+    /// without losing a lease.
     ///
     /// # Examples
     ///

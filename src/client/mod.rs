@@ -23,26 +23,30 @@ use crate::{
     proto::id::Kind,
 };
 
-/// A client of the lock: cheap to clone, shared by all tasks of a service.
-///
-/// It keeps one connection to each node, and one task that keeps all its tickets and leases; with
-/// several [`partitions`](Builder::partitions), it does so for each partition.
-///
-/// # Examples
+/// A client that takes fair locks on Redis. Callers wait in a queue, and whoever asked first is
+/// served first.
 ///
 /// ```no_run
-/// # use std::time::Duration;
 /// use redlock_fifo::FifoRedlock;
+/// use std::time::Duration;
 ///
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let redlock = FifoRedlock::connect(["redis://a", "redis://b", "redis://c"]).await?;
+/// let redlock = FifoRedlock::connect("redis://127.0.0.1").await?;
+///
 /// let guard = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
-/// println!("mine, with fencing token {}", guard.fencing_token());
-/// guard.release().await?;
+/// println!("No other process has invoice 42 now.");
+/// drop(guard);
+///
+/// // Waits until Redis has confirmed the release.
+/// redlock.shutdown(Duration::from_secs(25)).await?;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// Connect once per process, and clone the client for each task that needs it. Clones are cheap.
+/// They share one connection to each server, and one background task that renews and releases all
+/// their locks. Use [`builder`](Self::builder) to change any setting.
 #[derive(Clone)]
 #[doc(alias = "Redlock")]
 pub struct FifoRedlock {
@@ -75,7 +79,9 @@ impl FifoRedlock {
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), redlock_fifo::BuildError> {
     /// use redlock_fifo::FifoRedlock;
-    /// let redlock = FifoRedlock::connect(["redis://a", "redis://b", "redis://c"]).await?;
+    ///
+    /// let one_server = FifoRedlock::connect("redis://127.0.0.1").await?;
+    /// let three_servers = FifoRedlock::connect(["redis://a", "redis://b", "redis://c"]).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -85,14 +91,26 @@ impl FifoRedlock {
 
     /// Requests the lock `name`, in order of arrival. Await the returned request to get the guard.
     ///
-    /// `ttl` is how long the lease lasts if nothing extends it, in whole milliseconds, at
-    /// least 100. The guard extends the lease at least three times per ttl. A short ttl frees the
-    /// lock sooner after a crash; a long one tolerates longer pauses, up to `restart_grace`. 10 s
-    /// suits most jobs. The order is decided when a quorum of the nodes records the request, not
-    /// when this is called.
+    /// The request joins the queue when it is first polled, and its place is fixed once Redis has
+    /// recorded it.
     ///
-    /// With the default settings the request gives up after 12 s without moving forward. If a
-    /// holder may work for longer, set [`LockRequest::wait_forever`] or
+    /// # Choosing a ttl
+    ///
+    /// Use 10 s unless you have a reason not to. The ttl need not cover the work, because the client
+    /// renews the lease three times per ttl. The ttl decides two other things:
+    ///
+    /// - how long a crashed holder blocks the next waiter;
+    /// - how long a holder can be paused or disconnected before it loses the lock. A ttl above
+    ///   [`restart_grace`](Builder::restart_grace) (30 s) does not make that any longer.
+    ///
+    /// The ttl is taken in whole milliseconds, and must be at least 100 ms. Below 1 s, a short stall
+    /// can cost you the lock.
+    ///
+    /// # How long it waits
+    ///
+    /// By default, the request gives up after 12 s without moving up in the queue, or after an outage
+    /// of Redis that lasts as long. The pause after a restart or a failover does not count. If a
+    /// holder may work for longer, add [`LockRequest::wait_forever`] or
     /// [`LockRequest::wait_timeout`].
     ///
     /// # Examples
@@ -324,7 +342,7 @@ impl FifoRedlock {
     }
 
     /// Ends this client's leases on `name` at once, as if Redis had lost them. For tests; see the
-    /// [manual](crate::docs::testing#when-the-lease-is-lost).
+    /// [manual](crate::docs::testing#when-the-lock-is-lost).
     ///
     /// Their guards report [`LeaseLost::QuorumLost`](crate::LeaseLost::QuorumLost), and the lock
     /// passes to the next waiter.

@@ -25,7 +25,7 @@ async fn the_documented_rights_suffice_for_a_failover() {
     let Group {
         primary, replicas, ..
     } = Group::start(1).await;
-    let manual = include_str!("../../src/docs/settings.md");
+    let manual = include_str!("../../src/docs/deploying.md");
     let user = manual
         .lines()
         .find(|line| line.starts_with("ACL SETUSER lock on"))

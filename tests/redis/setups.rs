@@ -14,7 +14,7 @@ use tokio::time::timeout;
 const TTL: Duration = Duration::from_secs(30);
 
 /// The page that says which rights a user needs.
-const SETTINGS: &str = include_str!("../../src/docs/settings.md");
+const SETTINGS: &str = include_str!("../../src/docs/deploying.md");
 
 async fn client_at(url: &str) -> FifoRedlock {
     let connected = patient().nodes([url]).connect().await;

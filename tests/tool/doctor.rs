@@ -165,7 +165,7 @@ fn a_slow_round_trip_is_found() {
 
 #[test]
 fn the_documented_user_passes_and_each_missing_right_is_found() {
-    let manual = include_str!("../../src/docs/settings.md");
+    let manual = include_str!("../../src/docs/deploying.md");
     let user = manual
         .lines()
         .find(|line| line.starts_with("ACL SETUSER lock on"))

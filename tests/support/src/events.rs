@@ -14,7 +14,7 @@ use tracing::{
 };
 
 /// The page that lists all events and metrics.
-pub const PAGE: &str = include_str!("../../../src/docs/monitoring.md");
+pub const PAGE: &str = include_str!("../../../src/docs/operating.md");
 
 /// One captured event.
 #[derive(Clone, Debug, Default)]
