@@ -124,6 +124,7 @@ pub enum Down {
     Closed,
     #[error("the server has too many clients (raise maxclients)")]
     TooManyClients,
+    #[cfg_attr(not(feature = "tls"), allow(dead_code))]
     #[error("the server does not answer the TLS handshake (if this port has no TLS, use redis://)")]
     NoTlsReply,
     #[error(transparent)]
@@ -193,6 +194,7 @@ pub enum WrongServer {
     /// A command, or a pattern of keys.
     #[error("the user lacks permission for `{0}`")]
     MissingRights(String),
+    #[cfg_attr(not(feature = "tls"), allow(dead_code))]
     #[error("the TLS handshake failed: {0}")]
     Tls(String),
     #[error("the server is part of a cluster (pass its URL instead of a connection)")]
