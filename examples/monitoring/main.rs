@@ -40,18 +40,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn install_recorder() -> Result<PrometheusHandle, BuildError> {
+    let durations = Matcher::Prefix("redlock_fifo_".into());
+    let waiters = Matcher::Full("redlock_fifo_waiters_ahead".into());
+    let margins = Matcher::Full("redlock_fifo_renewal_margin_ratio".into());
     let seconds = [
         0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 120.0, 600.0,
     ];
-    let waiters = [0.0, 1.0, 3.0, 10.0, 30.0, 100.0, 1000.0];
-    let margins = [0.15, 0.33, 0.5, 0.65];
+
     PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Prefix("redlock_fifo_".into()), &seconds)?
-        .set_buckets_for_metric(Matcher::Full("redlock_fifo_waiters_ahead".into()), &waiters)?
-        .set_buckets_for_metric(
-            Matcher::Full("redlock_fifo_renewal_margin_ratio".into()),
-            &margins,
-        )?
+        .set_buckets_for_metric(durations, &seconds)?
+        .set_buckets_for_metric(waiters, &[0.0, 1.0, 3.0, 10.0, 30.0, 100.0, 1000.0])?
+        .set_buckets_for_metric(margins, &[0.15, 0.33, 0.5, 0.65])?
         .install_recorder()
 }
 

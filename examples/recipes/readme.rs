@@ -23,19 +23,19 @@ struct App {
 }
 
 async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
-    let request = app
-        .redlock
-        .lock(format!("invoice:{id}"), Duration::from_secs(10));
+    let name = format!("invoice:{id}");
+    let request = app.redlock.lock(name, Duration::from_secs(10));
     let guard = tokio::select! {
         outcome = request => outcome,
         // Dropping the request gives up its place in the queue.
         () = app.stopping.cancelled() => return StatusCode::SERVICE_UNAVAILABLE,
     };
     let Ok(guard) = guard else {
-        return StatusCode::SERVICE_UNAVAILABLE; // The account is busy, or Redis is down.
+        return StatusCode::SERVICE_UNAVAILABLE; // The invoice is busy, or Redis is down.
     };
 
-    // The task finishes the payment even if the caller hangs up. `run` stops it if the lock is lost.
+    // The task finishes the payment even if the caller hangs up.
+    // `run` stops the payment if the lock is lost.
     let payment = tokio::spawn(guard.run(move |_lease| charge(id)));
     match payment.await.expect("the payment has panicked") {
         Ok(Ok(())) => StatusCode::OK,

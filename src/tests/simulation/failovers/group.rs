@@ -2,7 +2,7 @@
 //!
 //! The fake sentinels and clusters hold no elections. A [`Group`] promotes a replica, and then
 //! decides when each host and each server learns of that. It keeps to the operator's conditions in
-//! "Which Redis?": a failover that would break one of them is skipped, and counted as such.
+//! "Deploying": a failover that would break one of them is skipped, and counted as such.
 
 use std::{
     collections::BTreeMap,
@@ -523,7 +523,7 @@ impl Group {
     }
 
     /// A cluster moves no slot while it is recovering from a failover. Keys that a restart has lost
-    /// must have expired; see "Which Redis?".
+    /// must have expired; see "Deploying".
     fn may_move_slots(&self, world: &World, shard: usize) -> bool {
         let last_restart = self.truth().last_primary_restart;
         if last_restart.is_some_and(|at| world.now() < at + longest_full_pause()) {
@@ -584,7 +584,7 @@ impl Group {
         let servers = [self.members(shard), sentinels(world)].concat();
         let server = world.rng.pick(&servers);
 
-        // A new primary must not restart within seconds of taking over; see "Which Redis?".
+        // A new primary must not restart within seconds of taking over; see "Deploying".
         let last_failover = self.truth().last_failover;
         let primary_may_restart =
             last_failover.is_none_or(|at| at + longest_takeover_delay() <= world.now());
