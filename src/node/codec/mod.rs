@@ -63,39 +63,39 @@ impl Script {
     }
 
     fn assemble(self) -> String {
-        const COUNTER: &str = include_str!("../scripts/counter.lua");
-        const COMMON: &str = include_str!("../scripts/common.lua");
-        const LOCKS: &str = include_str!("../scripts/locks.lua");
-        const PERMITS: &str = include_str!("../scripts/permits.lua");
+        const COUNTER: &str = include_str!("../../scripts/counter.lua");
+        const COMMON: &str = include_str!("../../scripts/common.lua");
+        const LOCKS: &str = include_str!("../../scripts/locks.lua");
+        const PERMITS: &str = include_str!("../../scripts/permits.lua");
         let files: &[&str] = match self {
             Self::Batch => &[
                 COUNTER,
-                include_str!("../scripts/free.lua"),
+                include_str!("../../scripts/free.lua"),
                 COMMON,
                 LOCKS,
                 PERMITS,
-                include_str!("../scripts/enqueue.lua"),
-                include_str!("../scripts/confirm.lua"),
-                include_str!("../scripts/release.lua"),
-                include_str!("../scripts/batch.lua"),
+                include_str!("../../scripts/enqueue.lua"),
+                include_str!("../../scripts/confirm.lua"),
+                include_str!("../../scripts/release.lua"),
+                include_str!("../../scripts/batch.lua"),
             ],
             Self::Inspect => &[
                 COUNTER,
                 COMMON,
                 LOCKS,
                 PERMITS,
-                include_str!("../scripts/inspect.lua"),
+                include_str!("../../scripts/inspect.lua"),
             ],
             Self::Revoke => &[
                 COUNTER,
                 COMMON,
                 LOCKS,
                 PERMITS,
-                include_str!("../scripts/revoke.lua"),
+                include_str!("../../scripts/revoke.lua"),
             ],
-            Self::List => &[include_str!("../scripts/list.lua")],
-            Self::Handshake => &[include_str!("../scripts/handshake.lua")],
-            Self::Term => &[include_str!("failover/term.lua")],
+            Self::List => &[include_str!("../../scripts/list.lua")],
+            Self::Handshake => &[include_str!("../../scripts/handshake.lua")],
+            Self::Term => &[include_str!("../failover/term.lua")],
         };
         let lines = files
             .iter()
