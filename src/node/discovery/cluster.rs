@@ -1,0 +1,287 @@
+//! The look-up in a cluster: the primary is the server that a majority of the shards names as the
+//! owner of the node's hash slot.
+
+use std::sync::{Arc, Mutex};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use redis::{Value, cmd};
+
+use super::{
+    lines::{Line, Lines, Query},
+    poll::{Poll, View, Voter},
+    slot::HashSlot,
+};
+use crate::{
+    error::{Cause, Down, Role, WrongServer},
+    node::{
+        codec::{self, ClusterMember, Shards},
+        error,
+        transport::{Endpoint, KnownAs},
+        url::Address,
+    },
+    runtime::lock,
+};
+
+/// With fewer shards than this, a majority of them would not outlast the failure of one.
+const LEAST_SHARDS: usize = 3;
+
+/// The cluster that one node is in.
+pub(super) struct Cluster {
+    /// The addresses in the node's URL.
+    seeds: Vec<Address>,
+    slot: HashSlot,
+    lines: Lines,
+    /// The topology in the latest reply of any member. Only [`query`](Self::query) writes it.
+    last_topology: Mutex<Arc<Topology>>,
+}
+
+/// The members of a cluster, as one of them lists them.
+#[derive(Default)]
+struct Topology {
+    /// The primary of each shard.
+    shards: Vec<Address>,
+    replicas: Vec<Address>,
+}
+
+/// A member of the cluster that has replied.
+#[derive(Clone)]
+struct Member {
+    /// The member's id in the cluster, or its address if the service hides that id.
+    id: String,
+    /// The ids of the primaries that the member lists; `None` if it hides any of those, or its own.
+    shard_ids: Option<Vec<String>>,
+    topology: Arc<Topology>,
+}
+
+impl Voter for Member {
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// The voters are the shards that the poll began with.
+    fn known_voters(&self) -> Option<usize> {
+        None
+    }
+
+    /// Whether this member lists `other` as a primary. A shard's address may have passed to a
+    /// replica, or lead to a primary that has been replaced. Neither speaks for the shard.
+    fn accepts_voter(&self, other: &Self) -> bool {
+        match (&self.shard_ids, &other.shard_ids) {
+            (Some(shard_ids), Some(_)) => shard_ids.contains(&other.id),
+            // Without ids, the members are counted by address.
+            _ => true,
+        }
+    }
+}
+
+impl Cluster {
+    pub(super) fn new(seeds: Vec<Address>, slot: HashSlot, lines: Lines) -> Self {
+        Self {
+            seeds,
+            slot,
+            lines,
+            last_topology: Mutex::default(),
+        }
+    }
+
+    /// How many shards the cluster had at the last look-up.
+    #[cfg(feature = "cli")]
+    pub(super) fn shard_count(&self) -> usize {
+        self.last_topology().shards.len()
+    }
+
+    fn last_topology(&self) -> Arc<Topology> {
+        lock(&self.last_topology).clone()
+    }
+
+    /// Finds the primary that serves the node's hash slot.
+    pub(super) async fn find(&self) -> Result<Endpoint, Cause> {
+        let view = self.owner().await?;
+        let tag = self.slot.tag.clone();
+        Ok(Endpoint::new(view.primary, Some(tag), view.known_as))
+    }
+
+    /// The view of a majority of the shards, or of one member if the cluster has too few shards.
+    async fn owner(&self) -> Result<View<Member>, Cause> {
+        // Usually the shards are still those of the last look-up.
+        let known = self.last_topology();
+        if known.shards.len() >= LEAST_SHARDS
+            && let Ok(view) = self.poll_shards(&known.shards).await
+        {
+            return Ok(view);
+        }
+
+        // Otherwise one member must tell who the shards are now.
+        let view = self.ask_seeds().await?;
+        let shards = &view.voter.topology.shards;
+        if shards.len() < LEAST_SHARDS {
+            return Ok(view);
+        }
+        self.poll_shards(shards).await
+    }
+
+    /// The view that a majority of `shards` supports.
+    async fn poll_shards(&self, shards: &[Address]) -> Result<View<Member>, Cause> {
+        let queries = shards.iter().map(|shard| self.ask_shard(shard));
+        let mut poll = Poll::new(shards.len());
+        let majority = poll.majority(queries).await;
+
+        let role = Role::Shard;
+        majority.ok_or_else(|| poll.failure(|first| Down::NoMajority { role, first }))
+    }
+
+    /// The view of the first seed that replies. If all seeds have stopped, any known member may
+    /// reply instead.
+    async fn ask_seeds(&self) -> Result<View<Member>, Cause> {
+        // A seed may be a name that has moved to another member, so query it over a new connection.
+        for seed in &self.seeds {
+            self.lines.hang_up(Line::first(seed));
+        }
+
+        match self.first_view(&self.seeds).await {
+            // A seed that is only cut off may still be the primary for other clients. A seed that
+            // refuses connections has stopped, and cannot be.
+            Err(Cause::ConnectionRefused) => {
+                let known = self.last_topology();
+                let members = [known.shards.as_slice(), &known.replicas].concat();
+                self.first_view(&members).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// The view of the first of `members` that replies. Fails with [`Cause::ConnectionRefused`]
+    /// only if all members refuse the connection.
+    async fn first_view(&self, members: &[Address]) -> Result<View<Member>, Cause> {
+        let queries = members.iter().map(|member| self.ask(member));
+        let mut queries: FuturesUnordered<_> = queries.collect();
+
+        let mut failure = Cause::ConnectionRefused;
+        while let Some(reply) = queries.next().await {
+            match reply {
+                Ok(view) => return Ok(view),
+                Err(Cause::ConnectionRefused) => {}
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// Like [`ask`](Self::ask), but names the shard in an error.
+    async fn ask_shard(&self, shard: &Address) -> Result<View<Member>, Cause> {
+        let reply = self.ask(shard).await;
+        reply.map_err(|cause| error::at(Role::Shard, shard.server(), cause))
+    }
+
+    /// The view of the member at `address`. After a failure, this hangs up.
+    async fn ask(&self, address: &Address) -> Result<View<Member>, Cause> {
+        let line = Line::first(address);
+        let reply = self.query(line).await;
+        if reply.is_err() {
+            self.lines.hang_up(line);
+        }
+        reply
+    }
+
+    /// Queries the member on `line`, and parses its replies. Keeps the member's topology for later
+    /// look-ups, whether or not this one succeeds.
+    async fn query(&self, line: Line<'_>) -> Result<View<Member>, Cause> {
+        let [slots, own_id] = self.lines.query(line, queries()).await?;
+        let slots = slots?;
+        let own_id = parse_own_id(&own_id)?;
+        let shards = codec::shards(&slots, self.slot.number).ok_or(Cause::Garbled)?;
+        let owner = shards.owner.ok_or(Down::SlotNotServed)?;
+
+        let source = Source {
+            address: line.address,
+            id: own_id,
+            seeds: &self.seeds,
+        };
+        let topology = Arc::new(source.topology(&shards));
+        *lock(&self.last_topology) = topology.clone();
+
+        let primary = source.address_of(&owner).ok_or(Cause::Garbled)?;
+        let known_as = KnownAs {
+            epoch: None,
+            process: owner.id.map(str::to_owned),
+        };
+        let voter = Member {
+            // Two addresses may lead to one member, which must count once.
+            id: own_id.unwrap_or(line.address.server()).to_owned(),
+            shard_ids: own_id.and(shard_ids(&shards)),
+            topology,
+        };
+        Ok(View {
+            primary,
+            known_as,
+            voter,
+        })
+    }
+}
+
+/// The member that a reply to `CLUSTER SLOTS` came from. The addresses in the reply depend on it.
+struct Source<'a> {
+    /// The address at which the client has reached the member.
+    address: &'a Address,
+    id: Option<&'a str>,
+    seeds: &'a [Address],
+}
+
+impl Source<'_> {
+    /// The addresses of all members in `shards`, except for those that are not valid.
+    fn topology(&self, shards: &Shards<'_>) -> Topology {
+        let address_of = |member| self.address_of(member);
+        Topology {
+            shards: shards.primaries.iter().filter_map(address_of).collect(),
+            replicas: shards.replicas.iter().filter_map(address_of).collect(),
+        }
+    }
+
+    /// The address at which to dial a `member` that the source lists; `None` if it is not valid.
+    fn address_of(&self, member: &ClusterMember<'_>) -> Option<Address> {
+        // A member that has moved may list itself under its old address (Redis issue 4289), so the
+        // address that has just worked is better. But a seed may be a name for all members.
+        let is_source = member.id.is_some() && member.id == self.id;
+        if is_source && !self.is_seed() {
+            return Some(self.address.clone());
+        }
+
+        // A cluster may announce IP addresses, although its certificate has only host names.
+        let seed_name = self.seeds.iter().find_map(Address::host_name);
+        let address = self.address.at(member.host, member.port)?;
+        Some(address.certified_as(member.name.or(seed_name)))
+    }
+
+    fn is_seed(&self) -> bool {
+        let server = self.address.server();
+        self.seeds.iter().any(|seed| seed.server() == server)
+    }
+}
+
+/// The queries for the owners of the hash slots, and for the member's own id.
+fn queries() -> [Query; 2] {
+    let query = |subcommand: &str, right| Query {
+        command: cmd("CLUSTER").arg(subcommand).clone(),
+        right,
+    };
+    [
+        query("SLOTS", "cluster|slots"),
+        query("MYID", "cluster|myid"),
+    ]
+}
+
+/// Parses the reply to `CLUSTER MYID`. Some services lack this command, so only a missing
+/// permission is an error.
+fn parse_own_id(reply: &Result<Value, Cause>) -> Result<Option<&str>, Cause> {
+    match reply {
+        Ok(id) => Ok(codec::text(id)),
+        Err(cause @ Cause::WrongServer(WrongServer::MissingRights(_))) => Err(cause.clone()),
+        Err(_) => Ok(None),
+    }
+}
+
+/// The ids of all primaries, or `None` if any of them has none.
+fn shard_ids(shards: &Shards<'_>) -> Option<Vec<String>> {
+    let primaries = shards.primaries.iter();
+    primaries.map(|shard| shard.id.map(str::to_owned)).collect()
+}

@@ -1,0 +1,163 @@
+//! The connections to sentinels and to the members of a cluster, which are kept between look-ups.
+//!
+//! One address may lead to several sentinels, so it can have several connections: its *lines*.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
+use redis::{Cmd, Value};
+use tokio::time::timeout;
+
+use crate::{
+    error::Cause,
+    node::{
+        context::Context,
+        error,
+        transport::{Connection, Endpoint},
+        url::Address,
+    },
+    proto::quorum::NodeIndex,
+    runtime::{lock, spawn},
+};
+
+/// The connections to sentinels and shards, which all partitions of a client share.
+pub(in crate::node) type VoterConnections = Arc<Mutex<BTreeMap<LineId, PendingConnection>>>;
+
+/// A connection that is open, or being opened.
+type PendingConnection = Shared<BoxFuture<'static, Result<Connection, Cause>>>;
+
+/// Identifies a line among those of all nodes.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::node) struct LineId {
+    node: NodeIndex,
+    server: String,
+    number: usize,
+}
+
+/// One of the connections to an address.
+#[derive(Clone, Copy)]
+pub(super) struct Line<'a> {
+    pub(super) address: &'a Address,
+    /// Counts the lines to this address, from 0.
+    pub(super) number: usize,
+}
+
+impl<'a> Line<'a> {
+    pub(super) fn first(address: &'a Address) -> Self {
+        Self { address, number: 0 }
+    }
+}
+
+/// A command for a voter.
+pub(super) struct Query {
+    pub(super) command: Cmd,
+    /// The permission that the command needs, which an error names.
+    pub(super) right: &'static str,
+}
+
+/// The lines of one node.
+pub(super) struct Lines {
+    context: Context,
+    connections: VoterConnections,
+}
+
+impl Lines {
+    pub(super) fn new(context: &Context, connections: &VoterConnections) -> Self {
+        Self {
+            context: context.clone(),
+            connections: connections.clone(),
+        }
+    }
+
+    /// Sends `queries` over `line` in one round trip, and dials first if necessary. Each query can
+    /// fail on its own.
+    pub(super) async fn query<const N: usize>(
+        &self,
+        line: Line<'_>,
+        queries: [Query; N],
+    ) -> Result<[Result<Value, Cause>; N], Cause> {
+        let pending = self.connection(line);
+        let was_open = pending.peek().is_some();
+        let connection = pending.await?;
+
+        let rights = queries.each_ref().map(|query| query.right);
+        let commands = Vec::from(queries.map(|query| query.command));
+        let limit = self.context.settings.timing.node_timeout;
+        let replies = match timeout(limit, connection.requests(commands)).await {
+            Ok(Ok(replies)) => replies,
+            Ok(Err(error)) if was_open => return Err(error::failure(&error)),
+            // A failure on a new connection may show that the server is not Redis at all.
+            Ok(Err(error)) => return Err(error::in_handshake(&error)),
+            Err(_) => return Err(Cause::TimedOut),
+        };
+
+        let mut outcomes = Vec::with_capacity(N);
+        for (reply, right) in replies.into_iter().zip(rights) {
+            outcomes.push(error::required(reply, right));
+        }
+        outcomes.try_into().map_err(|_| Cause::Garbled)
+    }
+
+    /// Sends `command` over `line` without dialling. Returns `None` if the line has no connection,
+    /// or if no reply comes in time.
+    #[cfg(feature = "cli")]
+    pub(super) async fn request_if_open(
+        &self,
+        line: Line<'_>,
+        command: &Cmd,
+    ) -> Option<redis::RedisResult<Value>> {
+        let pending = lock(&self.connections).get(&self.id(line))?.clone();
+        let connection = pending.await.ok()?;
+
+        let limit = self.context.settings.timing.node_timeout;
+        timeout(limit, connection.request(command)).await.ok()
+    }
+
+    /// Forgets the connection of `line`, so that the next query dials anew.
+    pub(super) fn hang_up(&self, line: Line<'_>) {
+        lock(&self.connections).remove(&self.id(line));
+    }
+
+    /// The connection of `line`. Dials if there is none, or if the last attempt has failed.
+    fn connection(&self, line: Line<'_>) -> PendingConnection {
+        let mut connections = lock(&self.connections);
+        connections.retain(|_, pending| !matches!(pending.peek(), Some(Err(_))));
+
+        let entry = connections.entry(self.id(line));
+        entry.or_insert_with(|| self.dial(line)).clone()
+    }
+
+    /// Starts to open a connection for `line`.
+    fn dial(&self, line: Line<'_>) -> PendingConnection {
+        let endpoint = Endpoint::at(line.address.clone());
+        let context = self.context.clone();
+
+        // Further lines are meant to reach other sentinels, so they dial a random IP address of
+        // the host instead of the quickest.
+        let attempt = if line.number == 0 {
+            async move { endpoint.open(&context).await }.boxed()
+        } else {
+            async move { endpoint.open_any(&context).await }.boxed()
+        };
+        let pending = attempt.shared();
+
+        // A look-up stops at a majority, so a task of its own finishes the attempt. The slowest
+        // server would otherwise be dialled anew each time.
+        drop(spawn(pending.clone().map(drop)));
+        pending
+    }
+
+    fn id(&self, line: Line<'_>) -> LineId {
+        LineId {
+            node: self.context.index,
+            server: line.address.server().to_owned(),
+            number: line.number,
+        }
+    }
+}

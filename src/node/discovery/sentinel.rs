@@ -1,0 +1,249 @@
+//! The look-up through sentinels: the primary is the server that a majority of all sentinels names.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use redis::{Value, cmd};
+
+use super::{
+    lines::{Line, Lines, Query},
+    poll::{Poll, View, Voter},
+};
+use crate::{
+    error::{Cause, Down, Role, WrongServer},
+    node::{
+        codec, error,
+        transport::{Endpoint, KnownAs},
+        url::Address,
+    },
+    proto::quorum::Quorum,
+};
+
+/// How many polls one look-up makes at most.
+const ROUNDS: usize = 4;
+
+/// The most connections to one address, however many sentinels it may lead to.
+pub(super) const MOST_LINES: usize = 24;
+
+/// The sentinels that watch one node.
+pub(super) struct SentinelGroup {
+    addresses: Vec<Address>,
+    /// How many sentinels exist at least, whatever they say of each other.
+    pub(super) least: usize,
+    /// The name by which the sentinels know the primary.
+    pub(super) service: String,
+    /// Holds the credentials for the primary.
+    login: Box<Address>,
+    pub(super) lines: Lines,
+    /// How many lines each address gets, since it may lead to several sentinels.
+    lines_per_address: AtomicUsize,
+}
+
+/// A sentinel that has replied.
+#[derive(Clone)]
+pub(super) struct Sentinel<'a> {
+    id: String,
+    /// The line that has led to this sentinel.
+    pub(super) line: Line<'a>,
+    /// How many sentinels this one knows, including itself.
+    known_sentinels: usize,
+    /// For how many milliseconds this sentinel lets the primary be silent.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+    pub(super) down_after: Option<u64>,
+}
+
+impl Voter for Sentinel<'_> {
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn known_voters(&self) -> Option<usize> {
+        Some(self.known_sentinels)
+    }
+
+    /// Every sentinel that watches the service is a voter.
+    fn accepts_voter(&self, _other: &Self) -> bool {
+        true
+    }
+}
+
+impl SentinelGroup {
+    pub(super) fn new(
+        addresses: Vec<Address>,
+        least: usize,
+        service: String,
+        login: Box<Address>,
+        lines: Lines,
+    ) -> Self {
+        Self {
+            addresses,
+            least,
+            service,
+            login,
+            lines,
+            lines_per_address: AtomicUsize::new(1),
+        }
+    }
+
+    /// Finds the primary that a majority of all sentinels names. An address may lead to any of
+    /// them, so this dials until it has reached enough different ones.
+    pub(super) async fn find(&self) -> Result<Endpoint, Cause> {
+        let mut poll = Poll::new(self.least);
+
+        for _ in 0..ROUNDS {
+            let lines_per_address = self.lines_per_address.load(Ordering::Relaxed);
+            let queries = self.each_line(lines_per_address).map(|line| self.ask(line));
+            poll = Poll::new(self.least);
+            let majority = poll.majority(queries).await;
+
+            if majority.is_some() {
+                // The majority counts only if it holds in a second poll.
+                if let Some(view) = self.ask_again(&poll).await {
+                    return Ok(Endpoint::new(view.primary, None, view.known_as));
+                }
+            } else {
+                let may_reach_others = self.renew_lines(&poll, lines_per_address);
+                if !may_reach_others {
+                    break;
+                }
+            }
+        }
+
+        Err(self.failure(&poll))
+    }
+
+    /// The first `lines_per_address` lines to each address.
+    pub(super) fn each_line(&self, lines_per_address: usize) -> impl Iterator<Item = Line<'_>> {
+        (0..lines_per_address).flat_map(|number| {
+            let addresses = self.addresses.iter();
+            addresses.map(move |address| Line { address, number })
+        })
+    }
+
+    /// Prepares the lines for the next poll, after `poll` has found no majority with
+    /// `lines_per_address`. Returns whether the next poll may reach other sentinels.
+    fn renew_lines(&self, poll: &Poll<Sentinel<'_>>, lines_per_address: usize) -> bool {
+        // Together, the addresses need one line for each sentinel that exists.
+        let needed = poll.voter_count().div_ceil(self.addresses.len());
+        let needed = needed.min(MOST_LINES);
+        self.lines_per_address.store(needed, Ordering::Relaxed);
+
+        // A second line to one sentinel is of no use, but a new connection may lead to another.
+        for sentinel in poll.repeats() {
+            self.lines.hang_up(sentinel.line);
+        }
+
+        needed > lines_per_address || !poll.repeats().is_empty()
+    }
+
+    /// The error for a look-up whose last poll was `poll`.
+    fn failure(&self, poll: &Poll<Sentinel<'_>>) -> Cause {
+        let reached = poll.views().len();
+        let known = poll.voter_count();
+
+        // Enough sentinels have replied, so they must have disagreed.
+        if reached >= Quorum::of(known).size() {
+            let role = Role::Sentinel;
+            return poll.failure(|first| Down::NoMajority { role, first });
+        }
+
+        let is_assumed = known <= self.least;
+        poll.failure(|first| Down::TooFewSentinels {
+            reached,
+            known,
+            is_assumed,
+            first,
+        })
+    }
+
+    /// The primary that a majority names, if only the sentinels in `first` count.
+    ///
+    /// A sentinel that restarts from its original file gets a new id, and so may have replied twice
+    /// in `first`. Only one of its ids can reply again.
+    async fn ask_again<'a>(&self, first: &Poll<Sentinel<'a>>) -> Option<View<Sentinel<'a>>> {
+        let queries = first.views().map(|view| self.ask_same(&view.voter));
+        let mut second = Poll::new(first.voter_count());
+        second.majority(queries).await
+    }
+
+    /// Queries the line that has led to `earlier`, and fails if another sentinel replies.
+    async fn ask_same<'a>(&self, earlier: &Sentinel<'a>) -> Result<View<Sentinel<'a>>, Cause> {
+        let view = self.ask(earlier.line).await?;
+        if view.voter.id != earlier.id {
+            return Err(Cause::Broken);
+        }
+        Ok(view)
+    }
+
+    /// The view of the sentinel on `line`. After a failure, this hangs up, and names the sentinel
+    /// in the error.
+    pub(super) async fn ask<'a>(&self, line: Line<'a>) -> Result<View<Sentinel<'a>>, Cause> {
+        let cause = match self.query(line).await {
+            Ok(view) => return Ok(view),
+            // A sentinel has a password of its own, so the error must not point to the primary's.
+            Err(Cause::WrongServer(WrongServer::NeedsAuthentication)) => {
+                WrongServer::NeedsSentinelPassword.into()
+            }
+            Err(cause) => cause,
+        };
+
+        self.lines.hang_up(line);
+        Err(error::at(Role::Sentinel, line.address.server(), cause))
+    }
+
+    /// Queries the sentinel on `line`, and parses its replies.
+    async fn query<'a>(&self, line: Line<'a>) -> Result<View<Sentinel<'a>>, Cause> {
+        let [address, details, id] = self.lines.query(line, self.queries()).await?;
+
+        let address = address?;
+        let Some((host, port)) = codec::host_and_port(&address) else {
+            let reason = format!("it does not know the service `{}`", self.service);
+            return Err(error::unsupported(reason));
+        };
+        let details = details?;
+
+        // Sentinels announce IP addresses by default, although certificates have only host names.
+        let primary = self.login.at(host, port).ok_or(Cause::Garbled)?;
+        let primary = primary.certified_as(line.address.host_name());
+        let known_as = KnownAs {
+            epoch: Some(required_number(&details, "config-epoch")?),
+            process: codec::sentinel_run_id(&details, (host, port)).map(str::to_owned),
+        };
+
+        let peers = required_number(&details, "num-other-sentinels")?;
+        let voter = Sentinel {
+            id: codec::text(&id?).ok_or(Cause::Garbled)?.to_owned(),
+            line,
+            known_sentinels: usize::try_from(peers + 1).unwrap_or(usize::MAX),
+            down_after: codec::sentinel_field(&details, "down-after-milliseconds"),
+        };
+
+        Ok(View {
+            primary,
+            known_as,
+            voter,
+        })
+    }
+
+    /// The queries for the primary's address, for its details, and for the sentinel's own id.
+    fn queries(&self) -> [Query; 3] {
+        let service = self.service.as_str();
+        let query = |arguments: &[&str], right| Query {
+            command: cmd("SENTINEL").arg(arguments).clone(),
+            right,
+        };
+
+        [
+            query(
+                &["get-master-addr-by-name", service],
+                "sentinel|get-master-addr-by-name",
+            ),
+            query(&["master", service], "sentinel|master"),
+            query(&["myid"], "sentinel|myid"),
+        ]
+    }
+}
+
+/// A number that every reply to `SENTINEL MASTER` has.
+fn required_number(details: &Value, name: &str) -> Result<u64, Cause> {
+    codec::sentinel_field(details, name).ok_or(Cause::Garbled)
+}
