@@ -35,21 +35,21 @@ pub(crate) struct Context {
     /// The name of the client's connections; see [`label`](super::label).
     pub(crate) label: Arc<str>,
     pub(crate) inbox: Inbox,
+    /// The last TLS configuration that was built.
     #[cfg(feature = "tls")]
-    pub(crate) tls: Arc<TlsCache>,
+    pub(crate) tls: Arc<Mutex<Option<CachedTls>>>,
     /// Replaces DNS and TCP in tests.
     #[cfg(feature = "test-util")]
     pub(crate) transport: Option<Arc<dyn Transport>>,
 }
 
-/// The last TLS configuration that was built, and the identity in it.
+/// A TLS configuration, and the client's identity that it was built with.
 #[cfg(feature = "tls")]
-type TlsCache = Mutex<
-    Option<(
-        Option<crate::settings::TlsIdentity>,
-        Arc<rustls::ClientConfig>,
-    )>,
->;
+#[derive(Debug)]
+pub(crate) struct CachedTls {
+    pub(super) identity: Option<crate::settings::TlsIdentity>,
+    pub(super) config: Arc<rustls::ClientConfig>,
+}
 
 /// Name resolution and byte streams, which are all that tests replace.
 #[cfg(feature = "test-util")]
@@ -83,17 +83,15 @@ impl Inbox {
     /// How many pushes can wait. A full inbox means that thousands of handoffs are pending.
     const CAPACITY: usize = 16 * 1024;
 
+    /// Returns an empty inbox, and the receiver of its pushes.
     pub(crate) fn new() -> (Self, mpsc::Receiver<Pushed>) {
         let (pushes, receiver) = mpsc::channel(Self::CAPACITY);
-        let (reports, notify) = Default::default();
-        (
-            Self {
-                pushes,
-                reports,
-                notify,
-            },
-            receiver,
-        )
+        let inbox = Self {
+            pushes,
+            reports: Arc::default(),
+            notify: Arc::default(),
+        };
+        (inbox, receiver)
     }
 
     /// Delivers a push, or drops it if the inbox is full. The next poll then finds the vote,

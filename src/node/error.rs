@@ -23,26 +23,41 @@ pub(super) fn failure(error: &RedisError) -> Cause {
     if let Some(code) = error.code() {
         return refusal(code, error.detail().unwrap_or_default());
     }
+
+    // Without a code, the error comes from redis-rs instead of the server.
     match error.kind() {
         ErrorKind::AuthenticationFailed => WrongServer::NeedsAuthentication.into(),
         // The connection closed in the middle of a reply. redis-rs reports that as a malformed
         // reply.
         ErrorKind::Parse if error.to_string().contains("end of input") => Cause::Broken,
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType => Cause::Garbled,
-        _ if error.is_timeout() => Cause::TimedOut,
-        ErrorKind::Io => Cause::Broken,
-        _ => Down::Io(error.category().to_owned()).into(),
+        _ => io_failure(error),
     }
 }
 
-/// Classifies a command that failed inside a script. Redis 6 puts the source location in front of
-/// some messages: `@user_script: 12: -OOM command not allowed …`.
+/// Classifies a failure in which no reply has arrived.
+fn io_failure(error: &RedisError) -> Cause {
+    if error.is_timeout() {
+        return Cause::TimedOut;
+    }
+    if error.kind() == ErrorKind::Io {
+        return Cause::Broken;
+    }
+    Down::Io(error.category().to_owned()).into()
+}
+
+/// Classifies a command that failed inside a script.
 pub(super) fn in_script(message: &str) -> Cause {
-    let placed = message
-        .strip_prefix("@user_script: ")
-        .and_then(|rest| rest.split_once(": "));
-    let message = placed.map_or(message, |(_, message)| message.trim_start_matches('-'));
-    refusal(message.split(' ').next().unwrap_or_default(), "")
+    let message = without_location(message).unwrap_or(message);
+    let code = message.split(' ').next().unwrap_or_default();
+    refusal(code, "")
+}
+
+/// The rest of a `message` that begins with a source location. Redis 6 words some messages that
+/// way: `@user_script: 12: -OOM command not allowed …`.
+fn without_location(message: &str) -> Option<&str> {
+    let (_line, rest) = message.strip_prefix("@user_script: ")?.split_once(": ")?;
+    Some(rest.trim_start_matches('-'))
 }
 
 /// Why a connection could not be opened.
@@ -50,10 +65,12 @@ pub(super) fn no_connection(error: &RedisError) -> Cause {
     if error.is_connection_refusal() {
         return Cause::ConnectionRefused;
     }
+
     // This is the operating system's text about an address. It does not contain the login.
     if error.is_io_error() && !is_closed(error) {
         return Down::Io(error.to_string()).into();
     }
+
     in_handshake(error)
 }
 
@@ -83,11 +100,12 @@ pub(super) fn in_handshake(error: &RedisError) -> Cause {
 
 /// The error for a server that lacks `command`.
 pub(super) fn unknown(command: &str) -> Cause {
+    if command.starts_with("sentinel|") {
+        return unsupported("the server is not a sentinel (use a redis:// URL)");
+    }
+
     match command {
-        "cluster|slots" => no_cluster(),
-        _ if command.starts_with("sentinel|") => {
-            unsupported("the server is not a sentinel (use a redis:// URL)")
-        }
+        "cluster|slots" => unsupported("the server is not part of a cluster (use a redis:// URL)"),
         "script|load" | "evalsha" => unsupported("the server does not support Lua scripts"),
         _ => unsupported(format!(
             "the server, or a proxy in front of it, does not support `{command}`"
@@ -109,11 +127,16 @@ pub(super) fn spans_shards(error: &RedisError) -> bool {
 /// Whether the server refuses `HELLO` or `SUBSCRIBE` for good. A timeout, a broken connection and
 /// an error such as `BUSY` may be transient, so they must not leave the client polling.
 pub(super) fn refuses_pushes(error: &RedisError) -> bool {
+    if error.kind() == ErrorKind::RESP3NotSupported {
+        return true;
+    }
+
     // redis-rs reports any refused `SELECT` as `ERR`, but without the server's reply as its source.
-    let code = error.source().and(error.code());
+    let is_from_server = error.source().is_some();
     // A proxy may reply to `HELLO` with `NOAUTH` even if the password is right.
-    matches!(code, Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH")) && !is_full(error)
-        || error.kind() == ErrorKind::RESP3NotSupported
+    let is_refusal = matches!(error.code(), Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH"));
+
+    is_from_server && is_refusal && !is_full(error)
 }
 
 /// The error for a user without permission to run the command `right`.
@@ -130,29 +153,29 @@ pub(super) fn not_redis() -> Cause {
     unsupported("this is not a Redis server")
 }
 
-pub(super) fn no_cluster() -> Cause {
-    unsupported("the server is not part of a cluster (use a redis:// URL)")
-}
-
-/// Adds the role and the address of the server that failed to `cause`.
+/// Adds the role and the address of the server that failed to `cause`. A wrong server stays a wrong
+/// server, and any other cause becomes an outage.
 pub(super) fn at(role: Role, server: &str, cause: Cause) -> Cause {
     let server = server.to_owned();
-    match cause {
-        Cause::WrongServer(problem) => WrongServer::At {
+
+    if let Cause::WrongServer(problem) = cause {
+        let problem = Box::new(problem);
+        return Cause::from(WrongServer::At {
             role,
             server,
-            problem: Box::new(problem),
-        }
-        .into(),
-        cause => Down::At {
-            role,
-            server,
-            cause: Box::new(cause),
-        }
-        .into(),
+            problem,
+        });
     }
+
+    let cause = Box::new(cause);
+    Cause::from(Down::At {
+        role,
+        server,
+        cause,
+    })
 }
 
+/// Classifies a server's error reply, which consists of a `code` and its `detail`.
 fn refusal(code: &str, detail: &str) -> Cause {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
@@ -163,10 +186,11 @@ fn refusal(code: &str, detail: &str) -> Cause {
         }
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
         "WRONGTYPE" => Cause::NotALock,
-        _ => Cause::Refused(clean(code).to_owned()),
+        _ => Cause::Refused(sanitized(code).to_owned()),
     }
 }
 
+/// Whether the server has reached its limit of clients.
 fn is_full(error: &RedisError) -> bool {
     error.to_string().contains("max number of clients")
 }
@@ -174,19 +198,20 @@ fn is_full(error: &RedisError) -> bool {
 /// Whether the server accepted the connection, and then closed it.
 fn is_closed(error: &RedisError) -> bool {
     let text = error.to_string().to_ascii_lowercase();
-    ["broken pipe", "reset by peer", "unexpected end"]
-        .iter()
-        .any(|cause| text.contains(cause))
+    let phrases = ["broken pipe", "reset by peer", "unexpected end"];
+    phrases.iter().any(|phrase| text.contains(phrase))
 }
 
 fn forbids_command(detail: &str) -> bool {
     detail.contains("permissions to run")
 }
 
-fn clean(code: &str) -> &str {
-    let is_code = |byte: u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_');
-    let sound = (1..=MAX_CODE).contains(&code.len()) && code.bytes().all(is_code);
-    if sound { code } else { "ERR" }
+/// Returns `code` if it looks like an error code, and else `ERR`. The first word of a reply could
+/// be anything, even an echoed password.
+fn sanitized(code: &str) -> &str {
+    let is_allowed = |byte: u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_');
+    let is_code = (1..=MAX_CODE).contains(&code.len()) && code.bytes().all(is_allowed);
+    if is_code { code } else { "ERR" }
 }
 
 #[cfg(test)]

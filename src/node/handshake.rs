@@ -18,6 +18,7 @@ use crate::{
         id::digest,
         nodes::{Incarnation, NodeClock},
         resource::{Resource, term_keys},
+        time::Time,
     },
     runtime::Rng,
     settings::Settings,
@@ -51,170 +52,267 @@ pub(super) struct ServerInfo {
     pub(super) refusal: Option<Cause>,
 }
 
-/// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes
-/// two round trips.
+/// Performs the handshake, and subscribes to the client's channel if `listen` is set.
+///
+/// This takes two round trips. The [first](introduce) asks who the server is. The
+/// [second](check_abilities) needs that answer, and tries what the client will do there.
 pub(super) async fn handshake(
     connection: &Connection,
     context: &Context,
     listen: bool,
 ) -> Result<ServerInfo, Cause> {
-    let first = [
-        info::command("server"),
-        info::command("replication"),
-        info::command("memory"),
-        cmd("TIME"),
-        empty_write(connection, context),
-        cmd("EXISTS")
-            .arg(connection.key(&term_keys(&context.settings.key_prefix)[0]))
-            .clone(),
-    ];
-    let mut cmds: Vec<_> = first
-        .into_iter()
-        .chain(Script::PRELOADED.map(Script::load))
-        .collect();
-    if !connection.is_supplied() {
-        cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
-    }
-    cmds.extend(connection.tag().map(|_| cmd("CLUSTER").arg("MYID").clone()));
     let sent = context.clock.now();
-    let mut replies = connection
-        .requests(cmds)
-        .await
-        .map_err(|error| error::in_handshake(&error))?;
+    let introduction = introduce(connection, context).await?;
     let received = context.clock.now();
-    let member_id = connection
-        .tag()
-        .and_then(|_| Some(codec::text(&replies.pop()?.ok()?)?.to_owned()));
-    // Only operators read the name, so the server may refuse it.
-    replies.truncate(6 + Script::PRELOADED.len());
-    let Ok([server, replication, memory, time, write, record, loads @ ..]) =
-        <[_; 6 + Script::PRELOADED.len()]>::try_from(replies)
-    else {
-        return Err(error::not_redis());
-    };
 
-    let identity = Identity::of(server, replication)?;
-    if identity.is_in_cluster && connection.tag().is_none() {
+    let identity = Identity::of(introduction.server, introduction.replication)?;
+    let has_tag = connection.tag().is_some();
+    if identity.is_in_cluster && !has_tag {
         return Err(WrongServer::InCluster.into());
     }
     if identity.is_replica {
         return Err(Cause::Replica);
     }
-    let millis = codec::time(&error::required(time, "time")?).ok_or_else(error::not_redis)?;
-    let into = Duration::from_millis(millis % 1000);
-    for load in loads {
+
+    let time = error::required(introduction.time, "time")?;
+    let millis = codec::time(&time).ok_or_else(error::not_redis)?;
+    for load in introduction.loads {
         error::required(load, "script|load")?;
     }
-    let incarnation = Incarnation {
-        // Zero stands for an unknown incarnation.
-        id: identity
-            .run_id
-            .as_deref()
-            .map_or(0, |run_id| digest(run_id) | 1),
-        earliest_start: identity.earliest_start(sent, received, into),
-        latest_start: identity.up_since(received, into),
-        has_uptime: identity.has_uptime(),
+
+    let incarnation = incarnation(&identity, millis, sent, received);
+    let batch = PinnedScript::of(Script::Batch, incarnation.id);
+    let term = PinnedScript::of(Script::Term, incarnation.id);
+    let abilities = check_abilities(connection, context, &identity, &batch, listen).await?;
+
+    // A cluster knows its members by their ids, and sentinels know a server by its run id.
+    let process = if has_tag {
+        introduction.member_id
+    } else {
+        identity.run_id.clone()
     };
-    let [batch, term] =
-        [Script::Batch, Script::Term].map(|it| PinnedScript::of(it, incarnation.id));
-    // The probe follows the subscription, which it must see (R4).
-    let (subscribe, probe) = (
-        subscribe(connection, context, listen),
-        probe(connection, context),
-    );
-    let has_had_replica = identity
-        .replication
-        .as_ref()
-        .is_some_and(|found| found.has_backlog);
-    let (loaded, is_subscribed, is_heard, has_keys, is_watched) = join5(
-        connection.request(&batch.load()),
-        subscribe,
-        probe,
-        check_key_patterns(connection, context),
-        async { has_had_replica && is_watched(connection).await },
-    )
-    .await;
-    has_keys?;
-    error::required(loaded, "script|load")?;
-    let listens = is_heard? & is_subscribed?;
-    let clock = NodeClock {
-        micros: millis * 1000,
-        at: received,
-    };
-    let (eviction, refusal) = (Eviction::of(memory), refusal(write));
-    let Identity {
-        run_id,
-        replication,
-        ..
-    } = identity;
+
     Ok(ServerInfo {
-        process: if connection.tag().is_some() {
-            member_id
-        } else {
-            run_id.clone()
-        },
-        has_record: record == Ok(Value::Int(1)),
-        run_id,
+        run_id: identity.run_id,
+        process,
         incarnation,
-        clock,
+        clock: NodeClock {
+            micros: millis * 1000,
+            at: received,
+        },
         batch,
         term,
-        replication,
-        eviction,
-        listens,
-        is_watched,
-        refusal,
+        replication: identity.replication,
+        has_record: introduction.record_exists == Ok(Value::Int(1)),
+        eviction: Eviction::of(introduction.memory),
+        listens: abilities.listens,
+        is_watched: abilities.is_watched,
+        refusal: refusal(introduction.write),
     })
-}
-
-/// Whether sentinels watch the server. Each of them subscribes to this channel there.
-async fn is_watched(connection: &Connection) -> bool {
-    let count = cmd("PUBSUB").arg(&["NUMSUB", "__sentinel__:hello"]).clone();
-    let Ok(reply) = connection.request(&count).await else {
-        return false;
-    };
-    let subscribers = match &reply {
-        Value::Array(pair) => pair.get(1),
-        _ => None,
-    };
-    subscribers
-        .and_then(codec::number)
-        .is_some_and(|subscribers| subscribers > 0)
-}
-
-/// A write that changes nothing, since its key never exists. A server that is full or cannot
-/// persist refuses it.
-pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
-    let key = connection.key(&format!(
-        "{}{{{}}}",
-        context.settings.key_prefix, context.channel
-    ));
-    cmd("SET").arg(key).arg(&["", "XX"]).clone()
-}
-
-/// Why the server refused an [`empty_write`]. A user who may not access its key may still access
-/// the real lock keys.
-pub(super) fn refusal(reply: RedisResult<Value>) -> Option<Cause> {
-    reply
-        .err()
-        .filter(|error| error.code() != Some("NOPERM"))
-        .as_ref()
-        .map(error::failure)
 }
 
 /// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a
 /// handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, Cause> {
-    let replies = connection
-        .requests(vec![info::command("server"), info::command("replication")])
-        .await;
-    let replies = replies.map_err(|error| error::in_handshake(&error))?;
+    let commands = vec![info::command("server"), info::command("replication")];
+    let replies = round_trip(connection, commands).await?;
     let [server, replication] = replies.try_into().map_err(|_| error::not_redis())?;
+
     let identity = Identity::of(server, replication)?;
     if identity.is_replica {
-        Err(Cause::Replica)
-    } else {
-        Ok(identity.run_id)
+        return Err(Cause::Replica);
+    }
+    Ok(identity.run_id)
+}
+
+/// Sends `commands` together to a server that may not be Redis at all.
+async fn round_trip(
+    connection: &Connection,
+    commands: Vec<Cmd>,
+) -> Result<Vec<RedisResult<Value>>, Cause> {
+    let replies = connection.requests(commands).await;
+    replies.map_err(|error| error::in_handshake(&error))
+}
+
+// ---- The first round trip
+
+/// The replies of the first round trip.
+struct Introduction {
+    /// The section *server* of `INFO`.
+    server: RedisResult<Value>,
+    /// The section *replication* of `INFO`.
+    replication: RedisResult<Value>,
+    /// The section *memory* of `INFO`.
+    memory: RedisResult<Value>,
+    time: RedisResult<Value>,
+    /// The reply to an [`empty_write`].
+    write: RedisResult<Value>,
+    /// The reply to `EXISTS` for the term record.
+    record_exists: RedisResult<Value>,
+    /// The replies to loading the [preloaded](Script::PRELOADED) scripts.
+    loads: Vec<RedisResult<Value>>,
+    /// The server's id in its cluster, if it is in one and reports that id.
+    member_id: Option<String>,
+}
+
+/// Makes the first round trip, which reads the server's state, loads the scripts that are the same
+/// for every server, and names the connection.
+async fn introduce(connection: &Connection, context: &Context) -> Result<Introduction, Cause> {
+    let [record_key, ..] = term_keys(&context.settings.key_prefix);
+    let sets_name = !connection.is_supplied();
+
+    let mut commands = vec![
+        info::command("server"),
+        info::command("replication"),
+        info::command("memory"),
+        cmd("TIME"),
+        empty_write(connection, context),
+        exists(connection, &record_key),
+    ];
+    commands.extend(Script::PRELOADED.map(Script::load));
+    if sets_name {
+        commands.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
+    }
+    if connection.tag().is_some() {
+        commands.push(cmd("CLUSTER").arg("MYID").clone());
+    }
+
+    // The replies come in the order of the commands.
+    let mut replies = round_trip(connection, commands).await?.into_iter();
+    let mut next = || replies.next().ok_or_else(error::not_redis);
+    let server = next()?;
+    let replication = next()?;
+    let memory = next()?;
+    let time = next()?;
+    let write = next()?;
+    let record_exists = next()?;
+    let mut loads = Vec::new();
+    for _ in Script::PRELOADED {
+        loads.push(next()?);
+    }
+    if sets_name {
+        // Only operators read the name, so the server may refuse it.
+        replies.next();
+    }
+    let member_id = match replies.next() {
+        Some(Ok(id)) => codec::text(&id).map(str::to_owned),
+        _ => None,
+    };
+
+    Ok(Introduction {
+        server,
+        replication,
+        memory,
+        time,
+        write,
+        record_exists,
+        loads,
+        member_id,
+    })
+}
+
+/// The incarnation of a server that reported its `identity` and the time `millis`, between `sent`
+/// and `received`.
+fn incarnation(identity: &Identity, millis: u64, sent: Time, received: Time) -> Incarnation {
+    let into_second = Duration::from_millis(millis % 1000);
+
+    // Zero stands for an unknown incarnation.
+    let id = identity
+        .run_id
+        .as_deref()
+        .map_or(0, |run_id| digest(run_id) | 1);
+
+    Incarnation {
+        id,
+        earliest_start: identity.earliest_start(sent, received, into_second),
+        latest_start: identity.latest_start(received, into_second),
+        has_uptime: identity.has_uptime(),
+    }
+}
+
+/// A write that changes nothing, since its key never exists. A server that is full or cannot
+/// persist refuses it.
+pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
+    let prefix = &context.settings.key_prefix;
+    let channel = &context.channel;
+    let key = connection.key(&format!("{prefix}{{{channel}}}"));
+    cmd("SET").arg(key).arg(&["", "XX"]).clone()
+}
+
+/// Why the server refused an [`empty_write`], if it did.
+pub(super) fn refusal(reply: RedisResult<Value>) -> Option<Cause> {
+    let error = reply.err()?;
+
+    // A user who may not access this key may still access the real lock keys.
+    if error.code() == Some("NOPERM") {
+        return None;
+    }
+    Some(error::failure(&error))
+}
+
+fn exists(connection: &Connection, key: &str) -> Cmd {
+    cmd("EXISTS").arg(connection.key(key)).clone()
+}
+
+// ---- The second round trip
+
+/// What the second round trip has found.
+struct Abilities {
+    /// Whether the client is subscribed to its channel, and scripts can publish to it there.
+    listens: bool,
+    /// Whether sentinels watch the server.
+    is_watched: bool,
+}
+
+/// Makes the second round trip, which loads `batch` and subscribes if `listen` is set. Fails if the
+/// server or the user cannot do everything that locks need.
+async fn check_abilities(
+    connection: &Connection,
+    context: &Context,
+    identity: &Identity,
+    batch: &PinnedScript,
+    listen: bool,
+) -> Result<Abilities, Cause> {
+    // The commands go out in this order, so the probe sees the subscription (R4).
+    let (loaded, subscribed, heard, key_access, is_watched) = join5(
+        connection.request(&batch.load()),
+        subscribe(connection, context, listen),
+        probe(connection, context),
+        check_key_patterns(connection, context),
+        is_watched(connection, identity),
+    )
+    .await;
+
+    key_access?;
+    error::required(loaded, "script|load")?;
+    let is_heard = heard?;
+    let is_subscribed = subscribed?;
+
+    Ok(Abilities {
+        listens: is_subscribed && is_heard,
+        is_watched,
+    })
+}
+
+/// Subscribes to the client's channel if `listen` is set. Returns whether the client is subscribed.
+async fn subscribe(
+    connection: &Connection,
+    context: &Context,
+    listen: bool,
+) -> Result<bool, Cause> {
+    if !listen {
+        return Ok(false);
+    }
+    let Connection::Own { multiplexed, .. } = connection else {
+        return Ok(false);
+    };
+
+    // redis-rs must not resubscribe automatically, because commands would then get each other's
+    // replies.
+    match multiplexed.clone().subscribe(&*context.channel).await {
+        Ok(()) => Ok(true),
+        Err(error) if error::refuses_pushes(&error) => Ok(false),
+        Err(error) => Err(error::in_handshake(&error)),
     }
 }
 
@@ -222,39 +320,57 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, Ca
 /// cannot publish to the client.
 async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause> {
     // One call may carry any names, so these keys have different hash tags.
-    let (prefix, uuid) = (&context.settings.key_prefix, Rng.uuid());
-    let keys = ["a", "b"].map(|tag| format!("{prefix}{{redlock-fifo:probe:{tag}}}:{uuid}"));
-    let script = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);
-    let reply = match connection.invoke(&script).await {
-        Ok(reply) => reply,
-        // The user has no access to the probe's keys, but may still have access to the real lock
-        // keys.
-        Err(error) if error.code() == Some("NOPERM") && !error::is_forbidden(&error) => {
-            return Ok(true);
-        }
-        Err(error) if error::spans_shards(&error) => {
-            return Err(error::unsupported(
-                "the service spreads keys over shards, and a script cannot span them (give all clients a \
-                 key_prefix with a hash tag, such as \"{locks}\")",
-            ));
-        }
-        Err(error) => return Err(error::missing(&error, "evalsha")),
+    let prefix = &context.settings.key_prefix;
+    let uuid = Rng.uuid();
+    let [first, second] =
+        ["a", "b"].map(|tag| format!("{prefix}{{redlock-fifo:probe:{tag}}}:{uuid}"));
+    let invocation = Invocation::handshake([&first, &second], &context.channel);
+
+    let error = match connection.invoke(&invocation).await {
+        Ok(reply) => return read_probe(&reply),
+        Err(error) => error,
     };
-    let found = codec::text(&reply).map(|found| found.split_once(' ').unwrap_or((found, "")));
-    match found {
-        Some(("", "")) => Ok(true),
-        Some(("unheard", "")) => Ok(false),
-        Some((command, why)) if is_word(command) => {
-            let command = command.to_ascii_lowercase();
-            Err(match why {
-                "unknown" => error::unsupported(format!(
-                    "the server does not let scripts call `{command}`, which locks need (use another service or plan)"
-                )),
-                _ => error::lacking(&command),
-            })
-        }
-        _ => Err(error::not_redis()),
+
+    // A user who may not access the probe's keys may still access the real lock keys.
+    if error.code() == Some("NOPERM") && !error::is_forbidden(&error) {
+        return Ok(true);
     }
+    if error::spans_shards(&error) {
+        return Err(error::unsupported(
+            "the service spreads keys over shards, and a script cannot span them (give all \
+             clients a key_prefix with a hash tag, such as \"{locks}\")",
+        ));
+    }
+    Err(error::missing(&error, "evalsha"))
+}
+
+/// Parses the reply of `handshake.lua`: whether scripts can publish to the client, or else the
+/// first command that has failed.
+fn read_probe(reply: &Value) -> Result<bool, Cause> {
+    let text = codec::text(reply).ok_or_else(error::not_redis)?;
+    let (command, reason) = match text.split_once(' ').unwrap_or((text, "")) {
+        ("", "") => return Ok(true),
+        ("unheard", "") => return Ok(false),
+        failure => failure,
+    };
+
+    // The command appears in an error, so arbitrary server output must not pass.
+    if !is_command_name(command) {
+        return Err(error::not_redis());
+    }
+
+    let command = command.to_ascii_lowercase();
+    if reason == "unknown" {
+        return Err(error::unsupported(format!(
+            "the server does not let scripts call `{command}`, which locks need (use another \
+             service or plan)"
+        )));
+    }
+    Err(error::lacking(&command))
+}
+
+fn is_command_name(text: &str) -> bool {
+    text.len() <= 32 && text.bytes().all(|byte| byte.is_ascii_uppercase())
 }
 
 /// Fails if the user may access a lock's key, but not its queue, whose key begins with a brace. A
@@ -264,57 +380,59 @@ async fn check_key_patterns(connection: &Connection, context: &Context) -> Resul
     let Ok(resource) = Resource::lock(prefix, "redlock-fifo-probe") else {
         return Ok(());
     };
-    let exists = |key: &&str| cmd("EXISTS").arg(connection.key(key)).clone();
-    let replies = connection
-        .requests(resource.keys()[..2].iter().map(exists).collect())
-        .await;
-    match replies.as_deref() {
-        Ok([Ok(_), Err(error)]) if error.code() == Some("NOPERM") => {
-            Err(error::lacking(&format!("~{{{prefix}*")))
-        }
-        _ => Ok(()),
+
+    let [key, queue, ..] = resource.keys();
+    let commands = vec![exists(connection, key), exists(connection, queue)];
+    let replies = connection.requests(commands).await;
+
+    if let Ok([Ok(_), Err(queue_error)]) = replies.as_deref()
+        && queue_error.code() == Some("NOPERM")
+    {
+        let pattern = format!("~{{{prefix}*");
+        return Err(error::lacking(&pattern));
     }
+    Ok(())
 }
 
-/// Subscribes to the client's channel if `listen` is set. Returns false if `listen` is unset or the
-/// server refuses. redis-rs must not resubscribe automatically, because commands would then get
-/// each other's replies.
-async fn subscribe(
-    connection: &Connection,
-    context: &Context,
-    listen: bool,
-) -> Result<bool, Cause> {
-    let (Connection::Own { own, .. }, true) = (connection, listen) else {
-        return Ok(false);
+/// Whether sentinels watch the server. Only a server that has had a replica lately is asked.
+async fn is_watched(connection: &Connection, identity: &Identity) -> bool {
+    let replication = identity.replication.as_ref();
+    if !replication.is_some_and(|replication| replication.has_backlog) {
+        return false;
+    }
+
+    // Each sentinel subscribes to this channel on the servers that it watches.
+    let count = cmd("PUBSUB").arg(&["NUMSUB", "__sentinel__:hello"]).clone();
+    let Ok(reply) = connection.request(&count).await else {
+        return false;
     };
-    match own.clone().subscribe(&*context.channel).await {
-        Ok(()) => Ok(true),
-        Err(error) if error::refuses_pushes(&error) => Ok(false),
-        Err(error) => Err(error::in_handshake(&error)),
-    }
+    let Some([_channel, subscribers, ..]) = codec::array(&reply) else {
+        return false;
+    };
+    codec::number(subscribers).is_some_and(|subscribers| subscribers > 0)
 }
 
-fn is_word(text: &str) -> bool {
-    text.len() <= 32 && text.bytes().all(|byte| byte.is_ascii_uppercase())
-}
+// ---- The name of a connection
 
 /// The name for the connections of a client with these `nodes`, in any order. Node names contain no
 /// credentials.
 ///
 /// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST`
-/// shows whether they do. The name is
-/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<wait_after_cold_start as 0 or 1>:<address_lag
-/// in ms>:<partitions>`. The key prefix and the nodes appear as digests,
-/// because a connection's name may contain only printable ASCII without spaces.
+/// shows whether they do.
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
-    let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
-    let (grace, cold) = (
-        settings.timing.restart_grace.as_millis(),
-        u8::from(settings.timing.wait_after_cold_start != Some(false)),
-    );
-    let (lag, partitions) = (settings.address_lag.as_millis(), settings.partitions);
-    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}:{lag}:{partitions}")
+
+    // These two appear as digests, because a connection's name may contain only printable ASCII
+    // without spaces.
+    let prefix = digest(&settings.key_prefix) >> 32;
+    let nodes = digest(&nodes.join("\n")) >> 32;
+
+    let grace = settings.timing.restart_grace.as_millis();
+    let cold_start = u8::from(settings.timing.wait_after_cold_start != Some(false));
+    let lag = settings.address_lag.as_millis();
+    let partitions = settings.partitions;
+
+    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold_start}:{lag}:{partitions}")
 }
 
 #[cfg(test)]

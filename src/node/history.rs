@@ -9,7 +9,7 @@ use std::{
 use super::{discovery::VoterConnections, session::Session, timing::UPTIME_ERROR};
 use crate::{
     error::SessionEnd,
-    proto::{quorum::NodeIndex, time::Time},
+    proto::{nodes::Incarnation, quorum::NodeIndex, time::Time},
     runtime::lock,
 };
 
@@ -20,16 +20,21 @@ pub(crate) struct KnownServers {
     /// therefore claims the run id of its server, and a second claim is refused.
     claims: Mutex<BTreeMap<NodeIndex, Claim>>,
     /// Shared by all partitions of the client.
-    histories: Arc<Mutex<Histories>>,
+    histories: Arc<Mutex<BTreeMap<HistoryKey, History>>>,
     pub(super) voters: VoterConnections,
 }
 
-/// The histories, by node and hash tag. In a cluster, each partition has a tag and a server of its
-/// own; elsewhere all reach the same server.
-type Histories = BTreeMap<(NodeIndex, Option<String>), History>;
+/// Whose history it is. In a cluster, each partition has a hash tag and a server of its own;
+/// elsewhere all partitions reach the same server.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HistoryKey {
+    node: NodeIndex,
+    tag: Option<String>,
+}
 
+/// The server that a node has reached last.
 struct Claim {
-    name: String,
+    node_name: String,
     run_id: Option<String>,
 }
 
@@ -45,25 +50,44 @@ struct History {
 /// The incarnation that the latest session was connected to.
 struct Former {
     run_id: Option<String>,
-    heard: Time,
+    last_reply: Time,
     /// When the connection ended, or `Time::NEVER` while it is open. The server may have served
     /// other clients until then.
     ended: Time,
     /// Since when this server has received every command sent to the node.
     up_since: Time,
     /// Whether another server replied at its address while it was still connected.
-    moved: bool,
+    has_moved: bool,
 }
 
 impl Former {
+    /// When the grace starts for the next server of the node, which has this `run_id` and
+    /// `incarnation`.
+    fn start_of_next(&self, run_id: Option<&str>, incarnation: Incarnation, now: Time) -> Time {
+        let is_same_server = self.run_id.as_deref() == run_id && !self.has_moved;
+        if is_same_server {
+            return incarnation.latest_start.max(self.up_since);
+        }
+
+        // If both ran at the same time, the predecessor may have served other clients until now.
+        if self.was_beside(incarnation.earliest_start) {
+            return now;
+        }
+
+        // A replacement has missed its predecessor's commands, whatever its uptime (S5).
+        let replaced_at = self.ended.min(now);
+        incarnation.latest_start.max(replaced_at)
+    }
+
     /// Whether a server whose earliest start is `earliest_start` certainly ran at the same time as
     /// this one.
     fn was_beside(&self, earliest_start: Time) -> bool {
-        self.moved || earliest_start.plus(UPTIME_ERROR) <= self.heard
+        self.has_moved || earliest_start.plus(UPTIME_ERROR) <= self.last_reply
     }
 }
 
 impl KnownServers {
+    /// The known servers of another partition of the same client. Only the claims are its own.
     pub(crate) fn for_another_partition(&self) -> Self {
         Self {
             claims: Mutex::default(),
@@ -81,48 +105,49 @@ impl KnownServers {
         run_id: Option<&str>,
     ) -> Result<(), String> {
         let mut claims = lock(&self.claims);
+
         // The former claim ends even if the new one fails: otherwise two nodes that swapped their
         // addresses would shut each other out for ever.
         claims.remove(&index);
-        let is_same = |claim: &&Claim| run_id.is_some() && claim.run_id.as_deref() == run_id;
-        if let Some(other) = claims.values().find(is_same) {
-            return Err(other.name.clone());
+
+        // Servers that report no run id cannot be told apart, so their claims never conflict.
+        if run_id.is_some()
+            && let Some(rival) = claims
+                .values()
+                .find(|claim| claim.run_id.as_deref() == run_id)
+        {
+            return Err(rival.node_name.clone());
         }
-        let (name, run_id) = (name.to_owned(), run_id.map(str::to_owned));
-        claims.insert(index, Claim { name, run_id });
+
+        let claim = Claim {
+            node_name: name.to_owned(),
+            run_id: run_id.map(str::to_owned),
+        };
+        claims.insert(index, claim);
         Ok(())
     }
 
-    /// Returns the time at which the server's grace starts. A replacement has missed its
-    /// predecessor's commands, whatever its uptime (S5). If both ran at the same time, the
-    /// predecessor may have served other clients until now.
+    /// When the grace of the session's server starts: at the server's own start, or when it
+    /// replaced the node's former server (R5).
     pub(super) fn start_of(&self, index: NodeIndex, session: &Session, now: Time) -> Time {
-        let (incarnation, run_id) = (session.found.incarnation, &session.found.run_id);
-        self.with_history(index, session, |history| {
-            let Some(former) = &history.former else {
-                return incarnation.latest_start;
-            };
-            if former.run_id == *run_id && !former.moved {
-                incarnation.latest_start.max(former.up_since)
-            } else if former.was_beside(incarnation.earliest_start) {
-                now
-            } else {
-                incarnation.latest_start.max(former.ended.min(now))
-            }
+        let run_id = session.found.run_id.as_deref();
+        let incarnation = session.found.incarnation;
+
+        self.with_history(index, session, |history| match &history.former {
+            Some(former) => former.start_of_next(run_id, incarnation, now),
+            None => incarnation.latest_start,
         })
     }
 
     /// Records the server of a session that ends at `ended`.
     pub(super) fn remember_server(&self, index: NodeIndex, session: &Session, ended: Time) {
+        let end = session.liveness.cause();
         let former = Former {
             run_id: session.found.run_id.clone(),
-            heard: session.liveness.last(),
+            last_reply: session.liveness.last(),
             ended,
             up_since: session.found.incarnation.latest_start,
-            moved: matches!(
-                session.liveness.cause(),
-                Some(SessionEnd::Moved | SessionEnd::Switched)
-            ),
+            has_moved: matches!(end, Some(SessionEnd::Moved | SessionEnd::Switched)),
         };
         self.with_history(index, session, |history| history.former = Some(former));
     }
@@ -136,15 +161,20 @@ impl KnownServers {
         self.with_history(index, session, |history| history.had_terms = true);
     }
 
+    /// Calls `act` with the history that a `session` of node `index` belongs to.
     fn with_history<T>(
         &self,
         index: NodeIndex,
         session: &Session,
         act: impl FnOnce(&mut History) -> T,
     ) -> T {
+        let key = HistoryKey {
+            node: index,
+            tag: session.connection.tag().map(str::to_owned),
+        };
+
         let mut histories = lock(&self.histories);
-        let tag = session.connection.tag().map(str::to_owned);
-        act(histories.entry((index, tag)).or_default())
+        act(histories.entry(key).or_default())
     }
 }
 

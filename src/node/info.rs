@@ -1,7 +1,7 @@
 //! What a server reports about itself in `INFO`: its identity, its replication, and whether it
 //! evicts keys.
 
-use std::time::Duration;
+use std::{str::FromStr, time::Duration};
 
 use redis::{Cmd, RedisResult, Value, cmd};
 
@@ -50,10 +50,8 @@ impl Replication {
     }
 
     pub(super) fn heard_replicas(&self) -> usize {
-        self.replicas
-            .iter()
-            .filter(|replica| replica.is_heard)
-            .count()
+        let heard = self.replicas.iter().filter(|replica| replica.is_heard);
+        heard.count()
     }
 
     /// Whether every attached replica has acknowledged the stream up to `offset`.
@@ -82,7 +80,17 @@ enum Uptime {
     Negative,
     Seconds(u64),
     /// The server reports no uptime, and is treated as just started.
-    Unsaid,
+    Unreported,
+}
+
+impl Uptime {
+    /// Reads the uptime from the section *server*.
+    fn of(server: &str) -> Self {
+        let Some(seconds) = number_field::<i64>(server, "uptime_in_seconds") else {
+            return Self::Unreported;
+        };
+        u64::try_from(seconds).map_or(Self::Negative, Self::Seconds)
+    }
 }
 
 impl Identity {
@@ -93,59 +101,56 @@ impl Identity {
     ) -> Result<Self, Cause> {
         let server = info_text(&error::required(server, "info")?)?;
         let replication = error::required(replication, "info")?;
-        let server = |key| field(&server, key);
-        let version = server("redis_version").ok_or_else(error::not_redis)?;
-        let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
-        if !valkey && parse_version(version) < Some(OLDEST) {
-            let version = Some(version)
-                .filter(|version| is_version(version))
-                .unwrap_or("unknown");
-            return Err(too_old(version));
-        }
+        check_version(&server)?;
+
         // Valkey 8 renamed this field.
-        let mode = server("redis_mode").or_else(|| server("server_mode"));
+        let mode = field(&server, "redis_mode").or_else(|| field(&server, "server_mode"));
         if mode == Some("sentinel") {
             return Err(error::unsupported(
                 "the server is a sentinel (use a redis+sentinel:// URL)",
             ));
         }
-        let uptime = server("uptime_in_seconds").and_then(|uptime| uptime.parse::<i64>().ok());
-        let uptime =
-            uptime.map(|uptime| u64::try_from(uptime).map_or(Uptime::Negative, Uptime::Seconds));
+
+        let replication = info_text(&replication)?;
+        let run_id = field(&server, "run_id");
+
         Ok(Self {
-            run_id: server("run_id").map(str::to_owned),
-            uptime: uptime.unwrap_or(Uptime::Unsaid),
+            run_id: run_id.map(str::to_owned),
+            uptime: Uptime::of(&server),
             is_in_cluster: mode == Some("cluster"),
-            is_replica: matches!(
-                field(&info_text(&replication)?, "role"),
-                Some("slave" | "replica")
-            ),
-            replication: server("run_id").and(self::replication(&replication)),
+            is_replica: matches!(field(&replication, "role"), Some("slave" | "replica")),
+            // Without a run id, no failover can be noticed, so the replication is of no use.
+            replication: run_id.and(parse_replication(&replication)),
         })
     }
 
     pub(super) fn has_uptime(&self) -> bool {
-        self.uptime != Uptime::Unsaid
+        self.uptime != Uptime::Unreported
     }
 
-    /// The latest time at which the server can have started. The uptime counts whole wall-clock
-    /// seconds, and `into` is how far into the current second the server replied.
-    pub(super) fn up_since(&self, received: Time, into: Duration) -> Time {
+    /// The latest time at which the server can have started. `into_second` is how far into the
+    /// current wall-clock second the server replied.
+    pub(super) fn latest_start(&self, received: Time, into_second: Duration) -> Time {
+        let Uptime::Seconds(seconds) = self.uptime else {
+            return received;
+        };
+
+        // The uptime counts whole wall-clock seconds, and the server may have started at the very
+        // end of the first one.
+        let since_first_second = Duration::from_secs(seconds) + into_second;
+        received.minus(since_first_second.saturating_sub(SECOND))
+    }
+
+    /// The earliest time at which the server can have started, if it replied between `sent` and
+    /// `received`.
+    pub(super) fn earliest_start(&self, sent: Time, received: Time, into_second: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => {
-                let up = Duration::from_secs(seconds) + into;
-                received.minus(up.saturating_sub(SECOND))
+                // A new second may have begun between the reports of the uptime and the time.
+                let longest_uptime = Duration::from_secs(seconds) + into_second + SECOND;
+                sent.minus(longest_uptime)
             }
-            Uptime::Unsaid | Uptime::Negative => received,
-        }
-    }
-
-    /// The earliest time at which the server can have started. The server replied after `sent`, and
-    /// a new second may have begun between its reports of the uptime and the time.
-    pub(super) fn earliest_start(&self, sent: Time, received: Time, into: Duration) -> Time {
-        match self.uptime {
-            Uptime::Seconds(seconds) => sent.minus(Duration::from_secs(seconds) + into + SECOND),
-            Uptime::Unsaid => self.up_since(received, into),
+            Uptime::Unreported => received,
             Uptime::Negative => Time::default(),
         }
     }
@@ -156,45 +161,58 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Parses a reply to `INFO replication`. Returns `None` if fields are missing, as on some managed
 /// services.
 pub(super) fn replication(reply: &Value) -> Option<Replication> {
-    let info = info_text(reply).ok()?;
-    let replica = |line: &str| {
-        let fields = line
-            .strip_prefix("slave")?
-            .trim_start_matches(|it: char| it.is_ascii_digit())
-            .strip_prefix(':')?;
-        let field = |key| {
-            fields
-                .trim()
-                .split(',')
-                .find_map(|field| field.strip_prefix(key))
-        };
-        // A replica that is still loading has acknowledged nothing.
-        let offset = field("offset=").filter(|_| field("state=") == Some("online"));
-        // A backup tool, such as `redis-cli --rdb`, is listed without a port, and cannot be
-        // promoted.
-        let port = field("port=")?.parse().ok().filter(|port| *port != 0)?;
-        let host = field("ip=")?.to_owned();
-        let lag = Duration::from_secs(field("lag=").and_then(|it| it.parse().ok()).unwrap_or(0));
-        let is_heard = offset.is_some() && lag < SILENT_REPLICA;
-        Some(Replica {
-            host,
-            port,
-            offset: offset.and_then(|it| it.parse().ok()).unwrap_or(0),
-            is_heard,
-        })
-    };
-    let former_id = field(&info, "master_replid2")?;
+    parse_replication(&info_text(reply).ok()?)
+}
+
+/// Parses the text of the section *replication*.
+fn parse_replication(info: &str) -> Option<Replication> {
+    // This id is all zeros unless the server has followed another stream.
+    let former_id = field(info, "master_replid2")?;
+    let has_former_id = former_id.bytes().any(|digit| digit != b'0');
+
     Some(Replication {
-        is_primary: field(&info, "role")? == "master",
-        id: field(&info, "master_replid")?.to_owned(),
-        former_id: former_id
-            .bytes()
-            .any(|digit| digit != b'0')
-            .then(|| former_id.to_owned()),
-        offset: field(&info, "master_repl_offset")?.parse().ok()?,
-        replicas: info.lines().filter_map(replica).collect(),
-        has_backlog: field(&info, "repl_backlog_active") == Some("1"),
+        is_primary: field(info, "role")? == "master",
+        id: field(info, "master_replid")?.to_owned(),
+        former_id: has_former_id.then(|| former_id.to_owned()),
+        offset: number_field(info, "master_repl_offset")?,
+        replicas: info.lines().filter_map(parse_replica).collect(),
+        has_backlog: field(info, "repl_backlog_active") == Some("1"),
         attachments: None,
+    })
+}
+
+/// Parses a line such as `slave0:ip=10.0.0.1,port=6380,state=online,offset=56,lag=0`. Returns
+/// `None` for any other line.
+fn parse_replica(line: &str) -> Option<Replica> {
+    let numbered = line.strip_prefix("slave")?;
+    let unnumbered = numbered.trim_start_matches(|digit: char| digit.is_ascii_digit());
+    let properties = unnumbered.strip_prefix(':')?.trim();
+    let property = |key| {
+        properties
+            .split(',')
+            .find_map(|pair| pair.strip_prefix(key))
+    };
+
+    let host = property("ip=")?.to_owned();
+    let port = property("port=")?.parse().ok()?;
+    // A backup tool, such as `redis-cli --rdb`, is listed without a port, and cannot be promoted.
+    if port == 0 {
+        return None;
+    }
+
+    // A replica that is still loading has acknowledged nothing.
+    let is_online = property("state=") == Some("online");
+    let acknowledged = if is_online { property("offset=") } else { None };
+    let offset = acknowledged.and_then(|offset| offset.parse().ok());
+
+    let lag_seconds = property("lag=").and_then(|lag| lag.parse().ok());
+    let lag = Duration::from_secs(lag_seconds.unwrap_or(0));
+
+    Some(Replica {
+        host,
+        port,
+        offset: offset.unwrap_or(0),
+        is_heard: acknowledged.is_some() && lag < SILENT_REPLICA,
     })
 }
 
@@ -202,13 +220,11 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
 /// often one has attached. `None` if this reply to `INFO stats` lacks the counts.
 pub(super) fn attachments(replication: &Replication, stats: &Value) -> Option<String> {
     let stats = info_text(stats).ok()?;
-    let count = |key| field(&stats, key)?.parse::<u64>().ok();
-    Some(format!(
-        "{}/{}/{}",
-        replication.replicas.len(),
-        count("sync_full")?,
-        count("sync_partial_ok")?
-    ))
+
+    let replicas = replication.replicas.len();
+    let full_syncs: u64 = number_field(&stats, "sync_full")?;
+    let partial_syncs: u64 = number_field(&stats, "sync_partial_ok")?;
+    Some(format!("{replicas}/{full_syncs}/{partial_syncs}"))
 }
 
 /// Whether this reply to `INFO server` comes from the incarnation `run_id`.
@@ -216,6 +232,7 @@ pub(super) fn has_run_id(reply: &Value, run_id: &str) -> bool {
     info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
 }
 
+/// The text of a reply to `INFO`.
 fn info_text(reply: &Value) -> Result<String, Cause> {
     match reply {
         // The reply includes the path of the server's binary, which need not be UTF-8.
@@ -225,11 +242,35 @@ fn info_text(reply: &Value) -> Result<String, Cause> {
     }
 }
 
+/// The value of the line `key:value` in a section.
 fn field<'a>(info: &'a str, key: &str) -> Option<&'a str> {
     let mut fields = info.lines().filter_map(|line| line.split_once(':'));
-    fields
-        .find(|(name, _)| *name == key)
-        .map(|(_, value)| value.trim())
+    let (_, value) = fields.find(|(name, _)| *name == key)?;
+    Some(value.trim())
+}
+
+fn number_field<T: FromStr>(info: &str, key: &str) -> Option<T> {
+    field(info, key)?.parse().ok()
+}
+
+/// Fails unless the section *server* is that of Valkey, or of a supported version of Redis.
+fn check_version(server: &str) -> Result<(), Cause> {
+    let version = field(server, "redis_version").ok_or_else(error::not_redis)?;
+
+    let is_valkey =
+        field(server, "valkey_version").is_some() || field(server, "server_name") == Some("valkey");
+    let is_recent = parse_version(version).is_some_and(|version| version >= OLDEST);
+    if is_valkey || is_recent {
+        return Ok(());
+    }
+
+    // The version appears in an error, so arbitrary server output must not pass.
+    let shown = if is_version(version) {
+        version
+    } else {
+        "unknown"
+    };
+    Err(too_old(shown))
 }
 
 fn too_old(version: &str) -> Cause {
@@ -238,14 +279,17 @@ fn too_old(version: &str) -> Cause {
     ))
 }
 
+/// The major and the minor number of a version.
 fn parse_version(version: &str) -> Option<(u32, u32)> {
     let mut parts = version.split('.');
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+    let major = parts.next()?.parse().ok()?;
+    let minor = parts.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 fn is_version(text: &str) -> bool {
-    let sound = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
-    text.len() <= 32 && text.bytes().all(sound)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
+    text.len() <= 32 && text.bytes().all(is_allowed)
 }
 
 /// How a server drops keys when its memory is full. All keys of a lock have a ttl, so every
@@ -263,10 +307,14 @@ impl Eviction {
     pub(super) fn of(memory: RedisResult<Value>) -> Option<Self> {
         let memory = info_text(&memory.ok()?).ok()?;
         let policy = field(&memory, "maxmemory_policy").filter(|policy| is_policy(policy))?;
-        let maxmemory = field(&memory, "maxmemory")?.parse().ok()?;
+        let maxmemory = number_field(&memory, "maxmemory")?;
+
         // Without a limit, which is a server's default, the memory is never full, whatever the
         // policy.
-        (policy != "noeviction" && maxmemory > 0).then(|| Self {
+        if policy == "noeviction" || maxmemory == 0 {
+            return None;
+        }
+        Some(Self {
             policy: policy.to_owned(),
             maxmemory,
         })
@@ -276,8 +324,8 @@ impl Eviction {
 /// Whether `text` looks like a policy name. The name is logged, so arbitrary server output must not
 /// pass.
 fn is_policy(text: &str) -> bool {
-    let sound = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
-    (1..=32).contains(&text.len()) && text.bytes().all(sound)
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
+    (1..=32).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 #[cfg(feature = "test-util")]
@@ -303,7 +351,7 @@ mod tests {
         assert_eq!(found.run_id.as_deref(), Some("0123abcd"));
         let now = Time::default().plus(Duration::from_secs(100));
         assert_eq!(
-            now.since(found.up_since(now, Duration::ZERO)),
+            now.since(found.latest_start(now, Duration::ZERO)),
             Duration::from_secs(30)
         );
     }
@@ -319,7 +367,7 @@ mod tests {
             assert_eq!(
                 identity(&server, MASTER)
                     .expect("a node")
-                    .up_since(now, Duration::ZERO),
+                    .latest_start(now, Duration::ZERO),
                 now
             );
         }
@@ -398,12 +446,12 @@ mod tests {
         };
         assert_eq!(of(LONE), lone);
         assert!(!lone.has_peers());
-        let (promoted, left) = (
-            of(&LONE.replace(":0000", ":00c0")),
-            of(&LONE.replace("active:0", "active:1")),
-        );
+
+        let promoted = of(&LONE.replace(":0000", ":00c0"));
+        let left = of(&LONE.replace("active:0", "active:1"));
         assert_eq!(promoted.former_id.as_deref(), Some("00c0"));
         assert!(promoted.has_peers() && left.has_backlog);
+
         let replica = of(&(LONE.replace("role:master", "role:slave") + "slave_repl_offset:70\r\n"));
         assert_eq!(
             replica,

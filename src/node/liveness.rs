@@ -24,39 +24,46 @@ const MAX_TIMEOUTS: u32 = 3;
 impl SessionEnd {
     /// Returns the reason to end the session, if `failure` shows that the connection is unusable.
     pub(super) fn after(failure: &Cause) -> Option<Self> {
-        Some(match failure {
-            Cause::Broken => Self::Broken,
-            Cause::Garbled => Self::Garbled,
+        if failure.is_deposed() {
+            return Some(Self::Deposed);
+        }
+
+        match failure {
+            Cause::Broken => Some(Self::Broken),
+            Cause::Garbled => Some(Self::Garbled),
             // Name this cause now, because the next handshake may miss it by chance.
-            Cause::WrongServer(WrongServer::SeveralServers) => Self::SeveralServers,
-            Cause::WrongServer(_) => Self::Unusable,
-            _ => return failure.is_deposed().then_some(Self::Deposed),
-        })
+            Cause::WrongServer(WrongServer::SeveralServers) => Some(Self::SeveralServers),
+            Cause::WrongServer(_) => Some(Self::Unusable),
+            _ => None,
+        }
     }
 }
 
 /// Tracks a session's liveness and why it ended. Shared with the push handler.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
-    lost: OnceLock<SessionEnd>,
-    notify: Notify,
+    end: OnceLock<SessionEnd>,
+    /// Wakes the supervisor when the session ends.
+    has_ended: Notify,
     /// Asks the supervisor for a heartbeat.
     pub(super) wants_heartbeat: Notify,
+    /// How many calls have timed out since the last reply.
     timeouts: AtomicU32,
-    last: Mutex<Time>,
+    last_reply: Mutex<Time>,
 }
 
 impl Liveness {
     /// Ends the session. Only the first cause is kept.
     pub(super) fn lose(&self, cause: SessionEnd) {
-        if self.lost.set(cause).is_ok() {
-            self.notify.notify_one();
+        let is_first = self.end.set(cause).is_ok();
+        if is_first {
+            self.has_ended.notify_one();
         }
     }
 
     /// Why the session ended, if it did.
     pub(super) fn cause(&self) -> Option<SessionEnd> {
-        self.lost.get().copied()
+        self.end.get().copied()
     }
 
     /// Waits until the session ends. Only one task, the supervisor, may wait.
@@ -65,35 +72,44 @@ impl Liveness {
             if let Some(cause) = self.cause() {
                 return cause;
             }
-            self.notify.notified().await;
+            self.has_ended.notified().await;
         }
     }
 
     /// When the server last replied.
     pub(super) fn last(&self) -> Time {
-        *lock(&self.last)
+        *lock(&self.last_reply)
     }
 
     /// Notes a sign of life.
     pub(super) fn heard(&self, now: Time) {
         self.timeouts.store(0, Ordering::Relaxed);
-        let mut last = lock(&self.last);
-        *last = now.max(*last);
+
+        let mut last_reply = lock(&self.last_reply);
+        *last_reply = now.max(*last_reply);
     }
 
-    /// Records a timeout of a call sent at `sent`. If the server has replied to other calls since,
-    /// it is merely slow. Reconnecting would then put all leases in doubt, and slow the server
-    /// further.
-    ///
-    /// A command for a short lease may time out in less than a round trip, so only a call that has
-    /// waited for the full `node_timeout` ends the session (L6). If no command waits that long, the
-    /// next heartbeat does.
+    /// Records that a call sent at `sent` has timed out after it `waited`. Ends the session if too
+    /// many calls in a row have.
     pub(super) fn unanswered(&self, sent: Time, waited: Duration, node_timeout: Duration) {
-        if self.last() > sent || waited < node_timeout / 2 {
+        // A server that has replied to other calls since is merely slow. Reconnecting would put all
+        // leases in doubt, and slow the server further.
+        if self.last() > sent {
             return;
         }
-        let earlier = self.timeouts.fetch_add(1, Ordering::Relaxed);
-        if earlier >= MAX_TIMEOUTS - 1 && waited + CALL_SETUP >= node_timeout {
+
+        // A command for a short lease may time out in less than a round trip.
+        if waited < node_timeout / 2 {
+            return;
+        }
+
+        let earlier_timeouts = self.timeouts.fetch_add(1, Ordering::Relaxed);
+        let are_too_many = earlier_timeouts >= MAX_TIMEOUTS - 1;
+
+        // Only a call that has waited for the full `node_timeout` ends the session (L6). If no
+        // command waits that long, the next heartbeat does.
+        let has_waited_in_full = waited + CALL_SETUP >= node_timeout;
+        if are_too_many && has_waited_in_full {
             self.lose(SessionEnd::Silent);
         }
     }
@@ -107,7 +123,9 @@ mod tests {
 
     #[test]
     fn only_timeouts_in_a_row_end_a_session() {
-        let (liveness, sent) = (Liveness::default(), Time::default());
+        let liveness = Liveness::default();
+        let sent = Time::default();
+
         liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
         liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
         liveness.heard(sent);
@@ -120,7 +138,9 @@ mod tests {
 
     #[test]
     fn l6_short_timeouts_end_a_session_only_together_with_a_full_one() {
-        let (liveness, sent) = (Liveness::default(), Time::default());
+        let liveness = Liveness::default();
+        let sent = Time::default();
+
         for _ in 0..10 {
             liveness.unanswered(sent, FULL_WAIT / 2, FULL_WAIT);
         }
@@ -131,7 +151,9 @@ mod tests {
 
     #[test]
     fn a_server_that_replies_to_other_calls_is_slow_and_not_gone() {
-        let (liveness, sent) = (Liveness::default(), Time::default());
+        let liveness = Liveness::default();
+        let sent = Time::default();
+
         let later = sent.plus(Duration::from_millis(1));
         liveness.heard(later);
         for _ in 0..10 {

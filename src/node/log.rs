@@ -1,15 +1,17 @@
 //! What a node logs about its connections. Each warning is given once, or less and less often.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     failover::{Objection, TermState},
+    handshake::ServerInfo,
+    info::Replication,
     session::Session,
     timing::CONNECT,
 };
 use crate::{
     error::{Cause, SessionEnd},
-    proto::time::Time,
+    proto::{nodes::Incarnation, time::Time},
     telemetry::{self, Connected},
 };
 
@@ -19,20 +21,25 @@ const MOST_CAUSES: usize = 8;
 /// What has already been logged about one node.
 pub(super) struct NodeLog {
     name: Arc<str>,
-    /// When the current outage began, and the causes that were logged for it.
+    /// When the current outage began.
     down_since: Option<Time>,
+    /// The causes that were logged for the current outage.
     causes: Vec<Cause>,
-    /// Whether the client has warned that this node must be polled, and that it hides its
-    /// replication.
+    has_warned: Warnings,
+    /// The incarnation of the last server.
+    incarnation: Option<Incarnation>,
+    /// The id of the last term.
+    term_id: Option<String>,
+    /// Whether a failover has been logged, but not yet the end of its pause.
+    is_paused: bool,
+}
+
+/// The warnings that are given only once for each node.
+#[derive(Default)]
+struct Warnings {
     is_polled: bool,
     hides_replication: bool,
-    /// Whether it has warned that the node's URL bypasses its sentinels.
     bypasses_sentinels: bool,
-    /// The last server's incarnation.
-    incarnation: Option<u64>,
-    /// The id of the last term, and whether locks are known to be paused in it.
-    term: Option<String>,
-    is_paused: bool,
 }
 
 impl NodeLog {
@@ -42,11 +49,9 @@ impl NodeLog {
             name,
             down_since: None,
             causes: Vec::new(),
-            is_polled: false,
-            hides_replication: false,
-            bypasses_sentinels: false,
+            has_warned: Warnings::default(),
             incarnation: None,
-            term: None,
+            term_id: None,
             is_paused: false,
         }
     }
@@ -59,83 +64,129 @@ impl NodeLog {
         short_lived: u32,
         now: Time,
     ) -> Connected {
-        let found = &session.found;
-        let must_poll =
-            !found.listens && (session.endpoint.can_push() || session.connection.is_supplied());
-        if must_poll && !std::mem::replace(&mut self.is_polled, true) {
-            telemetry::polled(&self.name, session.connection.is_supplied());
-        }
-        if found.replication.is_none() && !std::mem::replace(&mut self.hides_replication, true) {
-            telemetry::replication_unknown(&self.name);
-        }
-        if found.is_watched && session.endpoint.epoch().is_none() && !self.bypasses_sentinels {
-            self.bypasses_sentinels = true;
-            telemetry::sentinels_bypassed(&self.name);
-        }
-        let is_another = self
-            .incarnation
-            .replace(found.incarnation.id)
-            .is_some_and(|it| it != found.incarnation.id);
-        if is_another && !found.replication.as_ref().is_some_and(|it| it.has_peers()) {
-            telemetry::restarted(&self.name);
-        }
-        let away = self.down_since.take().map(|down| now.since(down));
-        let connected = Connected::new(self.name.clone(), session.id, away, is_news(short_lived));
-        if let Some(eviction) = &found.eviction {
+        self.warn_of_setup(session);
+        self.warn_of_restart(&session.found);
+
+        let outage = self.down_since.take().map(|since| now.since(since));
+        let is_news = is_worth_a_warning(short_lived);
+        let connected = Connected::new(self.name.clone(), session.id, outage, is_news);
+
+        if let Some(eviction) = &session.found.eviction {
             telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
         }
         connected
     }
 
+    /// Warns once of each weakness in how the node is set up.
+    fn warn_of_setup(&mut self, session: &Session) {
+        let found = &session.found;
+
+        // A user who has chosen RESP2 in the URL has accepted polling.
+        let is_supplied = session.connection.is_supplied();
+        let expects_pushes = session.endpoint.can_push() || is_supplied;
+        if expects_pushes && !found.listens && !self.has_warned.is_polled {
+            self.has_warned.is_polled = true;
+            telemetry::polled(&self.name, is_supplied);
+        }
+
+        if found.replication.is_none() && !self.has_warned.hides_replication {
+            self.has_warned.hides_replication = true;
+            telemetry::replication_unknown(&self.name);
+        }
+
+        // Only a look-up through sentinels gives an epoch.
+        let bypasses_sentinels = found.is_watched && session.endpoint.epoch().is_none();
+        if bypasses_sentinels && !self.has_warned.bypasses_sentinels {
+            self.has_warned.bypasses_sentinels = true;
+            telemetry::sentinels_bypassed(&self.name);
+        }
+    }
+
+    /// Warns if the server is another process than the last one, and nothing shows a failover.
+    fn warn_of_restart(&mut self, found: &ServerInfo) {
+        let previous = self.incarnation.replace(found.incarnation);
+        let is_another = previous.is_some_and(|previous| previous.id != found.incarnation.id);
+        let has_peers = found
+            .replication
+            .as_ref()
+            .is_some_and(Replication::has_peers);
+
+        if is_another && !has_peers {
+            telemetry::restarted(&self.name);
+        }
+    }
+
+    /// Logs the end of a session, which begins an outage. `short_lived` counts the short-lived
+    /// sessions in a row, up to this one.
     pub(super) fn lost(&mut self, end: SessionEnd, short_lived: u32, now: Time) {
+        self.down_since = Some(now);
+        self.causes = vec![end.into()];
+
         if end == SessionEnd::Moved {
             telemetry::moved(&self.name);
         }
-        (self.down_since, self.causes) = (Some(now), vec![end.into()]);
-        let is_news = is_news(short_lived) && end != SessionEnd::Replicated;
+
+        // If a server has got a replica, the client only reconnects to join a term.
+        let is_news = is_worth_a_warning(short_lived) && end != SessionEnd::Replicated;
         telemetry::node_lost(&self.name, end, short_lived, is_news);
     }
 
-    /// Warns once per cause in an outage. Further transient causes are logged only if they outlast
-    /// a quick restart.
+    /// Logs a failed connection attempt, and warns once for each cause in an outage.
     pub(super) fn failed(&mut self, error: &Cause, now: Time) {
-        let lasts = now.since(*self.down_since.get_or_insert(now)) >= CONNECT;
-        let wrong = matches!(error, Cause::WrongServer(_));
-        let news = self.causes.is_empty() || wrong || lasts;
-        let news = news && self.causes.len() < MOST_CAUSES && !self.causes.contains(error);
+        let down_since = *self.down_since.get_or_insert(now);
+        let is_news = self.is_news(error, now.since(down_since));
+
         match error {
-            Cause::WrongServer(problem) if news => telemetry::not_a_node(&self.name, problem),
-            error => telemetry::not_reachable(&self.name, error, news),
+            Cause::WrongServer(problem) if is_news => telemetry::not_a_node(&self.name, problem),
+            _ => telemetry::not_reachable(&self.name, error, is_news),
         }
-        if news {
+        if is_news {
             self.causes.push(error.clone());
         }
     }
 
+    /// Whether `error` deserves a warning, in an outage that has lasted for `outage` so far.
+    fn is_news(&self, error: &Cause, outage: Duration) -> bool {
+        if self.causes.len() >= MOST_CAUSES || self.causes.contains(error) {
+            return false;
+        }
+
+        // After the first cause, a transient one is logged only if it outlasts a quick restart.
+        let is_wrong_server = matches!(error, Cause::WrongServer(_));
+        self.causes.is_empty() || is_wrong_server || outage >= CONNECT
+    }
+
     /// Logs the failover that began a term, and the end of its pause.
     pub(super) fn term(&mut self, term: &TermState, now: Time) {
-        let previous = self.term.replace(term.id.clone());
-        let Some((takeover, recovery)) = term.takeover.zip(term.recovery.as_ref()) else {
+        let previous_id = self.term_id.replace(term.id.clone());
+        let is_new_term = previous_id != self.term_id;
+
+        // Only a term that began with a failover has a recovery.
+        let Some(recovery) = &term.recovery else {
             return;
         };
-        let left = takeover.opens.since(now);
+        let Some(takeover) = term.takeover else {
+            return;
+        };
+        let pause_left = takeover.opens.since(now);
+        let is_open = pause_left.is_zero();
+
         // A failover that was over before this client first connected is no news.
-        if previous != self.term && (previous.is_some() || !left.is_zero()) {
-            telemetry::failover(
-                &self.name,
-                left,
-                recovery,
-                term.objection.map(Objection::text),
-            );
+        let was_over_before = previous_id.is_none() && is_open;
+        if is_new_term && !was_over_before {
+            let objection = term.objection.map(Objection::text);
+            telemetry::failover(&self.name, pause_left, recovery, objection);
             self.is_paused = true;
         }
-        if left.is_zero() && std::mem::take(&mut self.is_paused) {
+
+        if is_open && self.is_paused {
+            self.is_paused = false;
             telemetry::recovered(&self.name, now.since(term.joined), recovery);
         }
     }
 }
 
-/// Whether a connection that keeps ending is worth another warning.
-fn is_news(short_lived: u32) -> bool {
+/// Whether a connection that has been `short_lived` this often in a row is worth another warning.
+fn is_worth_a_warning(short_lived: u32) -> bool {
     short_lived < 4 || short_lived.is_power_of_two()
 }

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`url`] | Parses a node's URL. |
 //! | [`info`], [`codec`] | Parse `INFO`; encode script calls, and parse their replies. |
+//! | [`socket`], `tls` | Open a byte stream to a server. |
 //! | [`transport`] | Opens a connection, and sends commands. |
 //! | [`discovery`] | Finds the primary, through sentinels or in a cluster. |
 //! | [`handshake`] | Finds out which server a connection leads to, and whether it can be a node. |
@@ -14,10 +15,12 @@
 //! | [`history`] | Remembers the earlier servers of a node. |
 //! | [`failover`] | Decides when a session's replies count, and ends a failover's pause. |
 //! | [`log`] | Remembers what has been logged. |
+//! | [`backoff`] | Decides how long to wait before the next connection attempt. |
 //! | [`supervisor`] | Drives all of these, and reports changes to the driver. |
 //!
 //! Only this module and the fake server in `testing` know the types of redis-rs.
 
+mod backoff;
 pub(crate) mod codec;
 mod context;
 mod discovery;
@@ -31,6 +34,7 @@ mod log;
 #[cfg(feature = "cli")]
 pub(crate) mod probe;
 mod session;
+mod socket;
 pub(crate) mod supervisor;
 pub(crate) mod timing;
 #[cfg(feature = "tls")]

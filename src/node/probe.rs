@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use redis::aio::MultiplexedConnection;
+use redis::{aio::MultiplexedConnection, cmd};
 use tokio::time::timeout;
 
 pub use super::discovery::Sentinels;
 use super::{
     codec,
     context::Context,
-    discovery::Discovery,
+    discovery::{Discovery, VoterConnections},
     error,
     failover::{Primary, Task, TermState},
     handshake,
@@ -116,12 +116,11 @@ pub struct ClientList {
 /// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
 /// name is not valid.
 pub fn keys(prefix: &str, name: &str) -> Vec<String> {
-    let both = [
-        Resource::lock(prefix, name),
-        Resource::semaphore(prefix, name),
-    ];
-    both.iter()
-        .flatten()
+    let lock = Resource::lock(prefix, name);
+    let semaphore = Resource::semaphore(prefix, name);
+
+    let resources = lock.iter().chain(&semaphore);
+    resources
         .flat_map(Resource::keys)
         .map(str::to_owned)
         .collect()
@@ -140,121 +139,77 @@ pub fn command_failure(error: &redis::RedisError, command: &str) -> Cause {
     }
 }
 
+/// Examines the server and the sentinels of the node `target`.
 pub(crate) async fn probe(target: Target, context: Context) -> Probe {
-    let (node, discovery) = (
-        target.name(context.index),
-        Discovery::new(target, context.clone(), Default::default()),
-    );
-    let server = match server(&discovery, &context).await {
-        Err(Cause::WrongServer(WrongServer::InCluster)) if discovery.enter_cluster() => {
-            server(&discovery, &context).await
+    let discovery = Discovery::new(target, context.clone(), VoterConnections::default());
+    let mut server = examine(&discovery, &context).await;
+
+    // Like a client, start over if the address turns out to lead into a cluster.
+    if matches!(server, Err(Cause::WrongServer(WrongServer::InCluster))) {
+        let has_entered = discovery.enter_cluster();
+        if has_entered {
+            server = examine(&discovery, &context).await;
         }
-        server => server,
-    };
+    }
+
+    let sentinels = discovery.survey().await;
     Probe {
-        node,
+        node: discovery.name(),
         server,
-        sentinels: discovery.survey().await,
+        sentinels,
     }
 }
 
 /// The connections of the node's server, if it lists them.
 pub(crate) async fn client_list(target: Target, context: Context) -> Option<ClientList> {
-    let endpoint = Discovery::new(target, context.clone(), Default::default())
-        .find()
-        .await
-        .ok()?;
+    let discovery = Discovery::new(target, context.clone(), VoterConnections::default());
+    let endpoint = discovery.find().await.ok()?;
+    // This closes the look-up's connections, which the list would otherwise show.
+    drop(discovery);
+
     let db = endpoint.address()?.db();
     let mut connection = endpoint.open(&context).await.ok()?.detach()?;
-    let text = redis::cmd("CLIENT")
-        .arg("LIST")
-        .query_async(&mut connection)
-        .await
-        .ok()?;
+
+    let list = cmd("CLIENT").arg("LIST").clone();
+    let text = list.query_async(&mut connection).await.ok()?;
     Some(ClientList { text, db })
 }
 
-async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, Cause> {
-    let asked = context.clock.now();
-    let mut endpoint = discovery.find().await?;
-    endpoint
-        .resolve(context)
-        .await
-        .map_err(|error| discovery.locate(&endpoint, error))?;
-    let look_up_time = context.clock.now().since(asked);
-    let known = KnownServers::default();
-    let primary = Primary::open(
-        &endpoint,
-        context.clock.now(),
-        0,
-        discovery,
-        &known,
-        context,
-    )
-    .await;
-    let primary = primary.map_err(|error| discovery.locate(&endpoint, error))?;
-    let delay = primary.term_lease();
-    let task = Task {
-        primary: &primary,
-        discovery,
-        context,
-    };
-    let term = if delay.is_some() {
-        task.inspect().await?
-    } else {
-        TermState::default()
-    };
-    // What a new client would make of this server alone.
-    let (now, timing) = (context.clock.now(), &context.settings.timing);
-    let status = Status {
-        session: Ok(primary.session.info(term.takeover)),
-        attempt: Some(now),
-        resumes: None,
-    };
-    let pause = Nodes::new(vec![status], timing).grace(0, now);
+/// Connects to the node's server as a client would, and gathers what `doctor` reports on it.
+async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServer, Cause> {
+    let look_up_began = context.clock.now();
+    let endpoint = look_up(discovery, context).await?;
+    let look_up_time = context.clock.now().since(look_up_began);
+
+    let primary = open(&endpoint, discovery, context).await?;
+    let primary_lease = primary.term_lease();
+    let term = read_term(&primary, discovery, context).await?;
+    let pause = pause(&primary.session, &term, context);
+    let attachments = attachments(&primary.session, context).await;
+
     let Session {
         found, connection, ..
     } = primary.session;
-    let stats = info::command("stats");
-    let stats = timeout(
-        endpoint.connect_timeout(context),
-        connection.request(&stats),
-    )
-    .await;
-    let attachments = found
-        .replication
-        .as_ref()
-        .and_then(|it| info::attachments(it, &stats.ok()?.ok()?));
     let tag = connection.tag().unwrap_or_default().to_owned();
-    let (Some(own), Some(address)) = (connection.detach(), endpoint.address()) else {
-        return Err(error::unsupported(
-            "a supplied connection cannot be examined",
-        ));
+    let supplied_error = || error::unsupported("a supplied connection cannot be examined");
+    let connection = connection.detach().ok_or_else(supplied_error)?;
+    let address = endpoint.address().ok_or_else(supplied_error)?;
+
+    expect_one_server(&endpoint, &found.run_id, context).await?;
+
+    let replicas = match &found.replication {
+        Some(replication) => replication.replicas.as_slice(),
+        None => &[],
     };
-    let trial = async |_| {
-        timeout(
-            endpoint.connect_timeout(context),
-            handshake::run_id(&endpoint.open_resolved(context).await.ok()?),
-        )
-        .await
-        .ok()?
-        .ok()
-    };
-    if join_all((0..TRIALS).map(trial))
-        .await
-        .into_iter()
-        .flatten()
-        .any(|it| it != found.run_id)
-    {
-        return Err(WrongServer::SeveralServers.into());
-    }
-    let replicas = found
-        .replication
+    let silent_replicas = replicas.iter().filter(|replica| !replica.is_heard).count();
+    let logins = replicas
         .iter()
-        .flat_map(|replication| &replication.replicas);
-    let replicas = join_all(replicas.map(|replica| reach(&endpoint, replica, context))).await;
+        .map(|replica| reach(&endpoint, replica, context));
+    let replicas = join_all(logins).await;
+
+    let prefix = &context.settings.key_prefix;
     Ok(ProbedServer {
-        connection: own,
+        connection,
         address: address.server().to_owned(),
         db: address.db(),
         tag,
@@ -264,16 +219,12 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,
-        terms: delay.map(|delay| (term_keys(&context.settings.key_prefix), delay)),
-        shared_counter: shared_counter(&context.settings.key_prefix),
+        terms: primary_lease.map(|lease| (term_keys(prefix), lease)),
+        shared_counter: shared_counter(prefix),
         pause,
         is_term_begun: !term.id.is_empty(),
         recovery: term.recovery,
-        silent_replicas: found
-            .replication
-            .iter()
-            .map(|it| it.replicas.len() - it.heard_replicas())
-            .sum(),
+        silent_replicas,
         hides_attachments: attachments.is_none(),
         shards: discovery.shard_count(),
         is_group: discovery.is_group(),
@@ -281,37 +232,126 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
     })
 }
 
-async fn reach(primary: &Endpoint, replica: &Replica, context: &Context) -> ProbedReplica {
-    let log_in = timeout(
-        primary.connect_timeout(context),
-        log_in(primary, replica, context),
-    );
-    ProbedReplica {
-        address: format!("{}:{}", replica.host, replica.port),
-        connection: log_in.await.unwrap_or(Err(Cause::TimedOut)),
+/// Finds the node's server, and resolves its host name.
+async fn look_up(discovery: &Discovery, context: &Context) -> Result<Endpoint, Cause> {
+    let mut endpoint = discovery.find().await?;
+    match endpoint.resolve(context).await {
+        Ok(()) => Ok(endpoint),
+        Err(error) => Err(discovery.locate(&endpoint, error)),
     }
 }
 
-/// Logs in to a replica and runs a script there. Users and their rights are not replicated.
+/// Opens a session to `endpoint`, as a client would that knows no earlier server of the node.
+async fn open(
+    endpoint: &Endpoint,
+    discovery: &Discovery,
+    context: &Context,
+) -> Result<Primary, Cause> {
+    let known = KnownServers::default();
+    let session_id = 0;
+    let now = context.clock.now();
+
+    let opened = Primary::open(endpoint, now, session_id, discovery, &known, context).await;
+    opened.map_err(|error| discovery.locate(endpoint, error))
+}
+
+/// Reads the state of the server's term without joining it. A server without terms has the default.
+async fn read_term(
+    primary: &Primary,
+    discovery: &Discovery,
+    context: &Context,
+) -> Result<TermState, Cause> {
+    if primary.term_lease().is_none() {
+        return Ok(TermState::default());
+    }
+
+    let task = Task {
+        primary,
+        discovery,
+        context,
+    };
+    task.inspect().await
+}
+
+/// Why a new client that had only this server would not count its votes yet.
+fn pause(session: &Session, term: &TermState, context: &Context) -> Option<Cause> {
+    let now = context.clock.now();
+    let status = Status {
+        session: Ok(session.info(term.takeover)),
+        attempt: Some(now),
+        resumes: None,
+    };
+
+    let nodes = Nodes::new(vec![status], &context.settings.timing);
+    nodes.grace(0, now)
+}
+
+/// Reads the server's [attachments](info::attachments); `None` if it hides them, or does not reply.
+async fn attachments(session: &Session, context: &Context) -> Option<String> {
+    let limit = session.endpoint.connect_timeout(context);
+    let command = info::command("stats");
+    let reply = timeout(limit, session.connection.request(&command)).await;
+
+    let Ok(Ok(stats)) = reply else {
+        return None;
+    };
+    info::attachments(session.found.replication.as_ref()?, &stats)
+}
+
+/// Fails if further connections to `endpoint` lead to a server with another `run_id`. A connection
+/// that fails proves nothing.
+async fn expect_one_server(
+    endpoint: &Endpoint,
+    run_id: &Option<String>,
+    context: &Context,
+) -> Result<(), Cause> {
+    let trials = (0..TRIALS).map(|_| fetch_run_id(endpoint, context));
+    let outcomes = join_all(trials).await;
+
+    if outcomes.iter().flatten().any(|found| found != run_id) {
+        return Err(WrongServer::SeveralServers.into());
+    }
+    Ok(())
+}
+
+/// The run id of the server that a new connection to `endpoint` leads to.
+async fn fetch_run_id(endpoint: &Endpoint, context: &Context) -> Result<Option<String>, Cause> {
+    let connection = endpoint.open_resolved(context).await?;
+
+    let limit = endpoint.connect_timeout(context);
+    let outcome = timeout(limit, handshake::run_id(&connection)).await;
+    outcome.unwrap_or(Err(Cause::TimedOut))
+}
+
+/// Tries to use a `replica` of `primary`, within the time limit of a connection attempt.
+async fn reach(primary: &Endpoint, replica: &Replica, context: &Context) -> ProbedReplica {
+    let limit = primary.connect_timeout(context);
+    let outcome = timeout(limit, log_in(primary, replica, context)).await;
+
+    ProbedReplica {
+        address: format!("{}:{}", replica.host, replica.port),
+        connection: outcome.unwrap_or(Err(Cause::TimedOut)),
+    }
+}
+
+/// Logs in to a replica and runs a script there. Users and their rights are not replicated, so
+/// either may fail although it works on the primary.
 async fn log_in(
     primary: &Endpoint,
     replica: &Replica,
     context: &Context,
 ) -> Result<MultiplexedConnection, Cause> {
     let primary = primary.address().ok_or(Cause::Garbled)?;
-    let address = primary
-        .at(&replica.host, replica.port)
-        .ok_or(Cause::Garbled)?;
-    let connection = Endpoint::at(address.certified_as(primary.host_name()))
-        .open(context)
-        .await?;
+    let address = primary.at(&replica.host, replica.port);
+    let address = address.ok_or(Cause::Garbled)?;
+    let endpoint = Endpoint::at(address.certified_as(primary.host_name()));
+    let connection = endpoint.open(context).await?;
 
-    let load = redis::cmd("SCRIPT").arg("LOAD").arg(EMPTY_SCRIPT).clone();
+    let load = cmd("SCRIPT").arg("LOAD").arg(EMPTY_SCRIPT).clone();
     error::required(connection.request(&load).await, "script|load")?;
-    let run = redis::cmd("EVALSHA")
-        .arg(codec::sha1(EMPTY_SCRIPT))
-        .arg(0)
-        .clone();
+
+    let hash = codec::sha1(EMPTY_SCRIPT);
+    let run = cmd("EVALSHA").arg(hash).arg(0).clone();
     error::required(connection.request(&run).await, "evalsha")?;
 
     connection.detach().ok_or(Cause::Garbled)

@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
-use redis::{Cmd, PushInfo, PushKind, RedisError, Value, cmd};
+use redis::{Cmd, PushInfo, PushKind, RedisError, RedisResult, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
-    codec::{self, Invocation, Script},
-    context::Context,
+    codec::{self, Invocation, PinnedScript, Script},
+    context::{Context, Pushed},
     error,
     handshake::{self, ServerInfo},
     info,
@@ -41,8 +41,9 @@ pub(super) struct Session {
     pub(super) liveness: Arc<Liveness>,
     /// The best reading of the server's clock.
     node_clock: Mutex<NodeClock>,
-    /// The write that a heartbeat sends, and why the server refused the last one.
+    /// The write that a heartbeat sends.
     write: Cmd,
+    /// Why the server refused the last such write.
     refusal: Mutex<Option<Cause>>,
     clock: Clock,
     node_timeout: Duration,
@@ -51,42 +52,62 @@ pub(super) struct Session {
 
 impl Session {
     /// Connects to a resolved `endpoint` and performs the handshake. The session has pushes, unless
-    /// the server does not let the client subscribe. A push is dropped unless `counts_push` then.
+    /// the server does not let the client subscribe. A push is dropped if `counts_push` returns
+    /// false when it arrives.
     pub(super) async fn open(
         endpoint: &Endpoint,
         id: u64,
         context: &Context,
-        counts_push: impl Fn() -> bool + Clone + Send + Sync + 'static,
+        counts_push: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<Self, Cause> {
-        for listens in [true, false]
-            .into_iter()
-            .filter(|listens| !listens || endpoint.can_push())
-        {
-            let open = Self::try_open(endpoint, id, context, listens, counts_push.clone());
-            let opened = timeout(endpoint.connect_timeout(context), open).await;
-            if let Some(session) = opened.unwrap_or(Err(Cause::TimedOut))? {
+        if endpoint.can_push() {
+            let counts_push: Option<CountsPush> = Some(Box::new(counts_push));
+            if let Some(session) = Self::open_in_time(endpoint, id, context, counts_push).await? {
                 return Ok(session);
             }
         }
-        Err(Cause::Broken)
+
+        // Without pushes, the waiters poll this node.
+        let session = Self::open_in_time(endpoint, id, context, None).await?;
+        session.ok_or(Cause::Broken)
     }
 
-    /// Returns `None` if `listens` is set, but the client may not subscribe.
+    /// Like [`try_open`](Self::try_open), within the time limit of a connection attempt.
+    async fn open_in_time(
+        endpoint: &Endpoint,
+        id: u64,
+        context: &Context,
+        counts_push: Option<CountsPush>,
+    ) -> Result<Option<Self>, Cause> {
+        let attempt = Self::try_open(endpoint, id, context, counts_push);
+        let outcome = timeout(endpoint.connect_timeout(context), attempt).await;
+        outcome.unwrap_or(Err(Cause::TimedOut))
+    }
+
+    /// Opens a session, which has pushes if there is a `counts_push`. Returns `None` if the server
+    /// does not allow those pushes.
     async fn try_open(
         endpoint: &Endpoint,
         id: u64,
         context: &Context,
-        listens: bool,
-        counts_push: impl Fn() -> bool + Send + Sync + 'static,
+        counts_push: Option<CountsPush>,
     ) -> Result<Option<Self>, Cause> {
-        let liveness = Arc::<Liveness>::default();
-        let on_push = listens.then(|| on_push(context.clone(), id, liveness.clone(), counts_push));
+        let liveness = Arc::new(Liveness::default());
+        let listens = counts_push.is_some();
+        let on_push =
+            counts_push.map(|counts| on_push(context.clone(), id, liveness.clone(), counts));
+
         let Some(mut connection) = endpoint.connect(context, on_push).await? else {
             return Ok(None);
         };
         let found = handshake::handshake(&connection, context, listens).await?;
         connection.tie_to(found.run_id.as_deref())?;
-        Ok((found.listens == listens).then(|| Self {
+        if found.listens != listens {
+            return Ok(None);
+        }
+
+        let timing = &context.settings.timing;
+        Ok(Some(Self {
             write: handshake::empty_write(&connection, context),
             endpoint: endpoint.clone(),
             connection,
@@ -96,28 +117,82 @@ impl Session {
             found,
             liveness,
             clock: context.clock,
-            node_timeout: context.settings.timing.node_timeout,
-            drift: context.settings.timing.clock_drift_factor,
+            node_timeout: timing.node_timeout,
+            drift: timing.clock_drift_factor,
         }))
     }
 
     /// The connection as the protocol sees it.
     pub(super) fn info(&self, takeover: Option<Takeover>) -> SessionInfo {
-        let ServerInfo {
-            incarnation,
-            listens: pushes,
-            ..
-        } = self.found;
         SessionInfo {
             id: self.id,
-            incarnation,
+            incarnation: self.found.incarnation,
             clock: *lock(&self.node_clock),
-            pushes,
+            pushes: self.found.listens,
             takeover,
         }
     }
 
-    /// Takes the outcome of a script that was called at `sent`, and returns its replies.
+    // ---- Scripts
+
+    /// Runs a script. Requests and the term record use a [copy](PinnedScript) of their script that
+    /// only this server has, so that no other server can run them unnoticed (S9).
+    pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, Cause> {
+        let Some(pinned) = self.pinned(invocation.script) else {
+            let reply = self.connection.invoke(invocation).await;
+            return reply.map_err(|error| self.on_error(&error));
+        };
+
+        let call = invocation.encode(pinned.hash(), self.connection.tag());
+        match self.connection.request(&call).await {
+            Ok(reply) => Ok(reply),
+            // Box this rare path, so that it does not enlarge the future of every call.
+            Err(error) if error.code() == Some("NOSCRIPT") => {
+                Box::pin(self.reload_and_run(pinned, call)).await
+            }
+            Err(error) => Err(self.on_error(&error)),
+        }
+    }
+
+    /// This server's own copy of `script`, if that script has one.
+    fn pinned(&self, script: Script) -> Option<&PinnedScript> {
+        match script {
+            Script::Batch => Some(&self.found.batch),
+            Script::Term => Some(&self.found.term),
+            _ => None,
+        }
+    }
+
+    /// Repeats a `call` that got `NOSCRIPT`. Either the server does not have the script loaded, or
+    /// another server has replied, so this first checks that the server is still the same.
+    async fn reload_and_run(&self, script: &PinnedScript, call: Cmd) -> Result<Value, Cause> {
+        // A call with a short deadline may always be dropped before it reloads the script. The
+        // session must end then, so that the next handshake loads it.
+        let guard = EndOnDrop(&self.liveness);
+        let server = self.connection.request(&info::command("server")).await;
+        let server = server.map_err(|error| self.on_error(&error))?;
+        self.expect_same_incarnation(&server)?;
+        guard.disarm();
+
+        let reply = self.connection.load_and_run(script.load(), call).await;
+        reply.map_err(|error| self.on_error(&error))
+    }
+
+    /// Ends the session unless this reply to `INFO server` proves that the server is still the
+    /// same.
+    pub(super) fn expect_same_incarnation(&self, reply: &Value) -> Result<(), Cause> {
+        if let Some(run_id) = &self.found.run_id
+            && info::has_run_id(reply, run_id)
+        {
+            return Ok(());
+        }
+
+        self.liveness.lose(SessionEnd::Switched);
+        Err(SessionEnd::Switched.into())
+    }
+
+    /// Takes the outcome of a script that was called at `sent`, and returns one answer for each
+    /// command. Also records what the outcome shows of the server's clock and liveness.
     pub(super) fn replies(
         &self,
         invocation: &Invocation,
@@ -125,96 +200,82 @@ impl Session {
         sent: Time,
         received: Time,
     ) -> Result<Vec<Value>, Cause> {
-        let reply = outcome.inspect_err(|error| {
-            if *error == Cause::TimedOut {
-                self.unanswered(sent);
-            }
-        })?;
+        if matches!(outcome, Err(Cause::TimedOut)) {
+            self.on_timeout(sent);
+        }
+        let reply = outcome?;
         self.liveness.heard(received);
-        // A reply of the wrong shape may be another call's, so later replies may be shifted too.
-        let answers = invocation.replies(reply, |millis| self.learn_clock(millis, sent, received));
-        let answers = answers.inspect_err(|error| self.judge(error))?;
-        answers
-            .iter()
-            .filter_map(codec::failure)
-            .for_each(|error| self.judge(&error));
+
+        let learn_clock = |millis| self.learn_clock(millis, sent, received);
+        let answers = match invocation.replies(reply, learn_clock) {
+            Ok(answers) => answers,
+            Err(failure) => {
+                // A reply of the wrong shape ends the session. It may be another call's, so later
+                // replies may be shifted too.
+                self.on_failure(&failure);
+                return Err(failure);
+            }
+        };
+
+        for failure in answers.iter().filter_map(codec::failure) {
+            self.on_failure(&failure);
+        }
         Ok(answers)
     }
 
-    /// Runs a script. Requests and the term record use a [copy](codec::PinnedScript) of their
-    /// script that only this server has, so `NOSCRIPT` means that either the scripts were flushed,
-    /// or another server has replied (S9).
-    pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, Cause> {
-        let failed = |error| self.failed(&error);
-        let pinned = match invocation.script {
-            Script::Batch => &self.found.batch,
-            Script::Term => &self.found.term,
-            _ => return self.connection.invoke(invocation).await.map_err(failed),
-        };
-        let call = invocation.encode(pinned.hash(), self.connection.tag());
-        match self.connection.request(&call).await {
-            // Box this rare path, so that it does not enlarge the future of every call.
-            Err(error) if error.code() == Some("NOSCRIPT") => {
-                Box::pin(async {
-                    let unfinished = EndsSession(&self.liveness);
-                    let server = self.connection.request(&info::command("server")).await;
-                    self.expect_same_incarnation(&server.map_err(failed)?)?;
-                    std::mem::forget(unfinished);
-                    self.connection
-                        .load_and_run(pinned.load(), call)
-                        .await
-                        .map_err(failed)
-                })
-                .await
-            }
-            reply => reply.map_err(failed),
-        }
-    }
-
-    /// Ends the session unless this reply to `INFO server` proves that the server is still the
-    /// same.
-    pub(super) fn expect_same_incarnation(&self, reply: &Value) -> Result<(), Cause> {
-        if self
-            .found
-            .run_id
-            .as_ref()
-            .is_some_and(|run_id| info::has_run_id(reply, run_id))
-        {
-            return Ok(());
-        }
-        self.liveness.lose(SessionEnd::Switched);
-        Err(SessionEnd::Switched.into())
-    }
+    // ---- Heartbeats
 
     /// Sends a heartbeat, which reads the server's clock and finds out whether the server accepts
     /// writes. Returns a `section` of `INFO`, if one is asked for.
     pub(super) async fn heartbeat(&self, section: Option<&str>) -> Option<Value> {
-        let (sent, mut cmds) = (self.clock.now(), vec![cmd("TIME"), self.write.clone()]);
-        cmds.extend(section.map(info::command));
-        let mut replies = match timeout(self.node_timeout, self.connection.requests(cmds)).await {
-            Ok(Ok(replies)) => replies.into_iter(),
-            // A user-supplied connection may time out sooner, and then no call can wait for longer.
-            Ok(Err(error)) if self.failed(&error) == Cause::TimedOut => {
-                self.liveness.wants_heartbeat.notify_one();
-                self.liveness
-                    .unanswered(sent, self.node_timeout, self.node_timeout);
-                return None;
-            }
-            Ok(Err(_)) => return None,
-            Err(_) => {
-                self.unanswered(sent);
-                return None;
-            }
-        };
-        let now = self.clock.now();
-        self.liveness.heard(now);
-        if let Some(millis) = replies.next().and_then(|time| codec::time(&time.ok()?)) {
-            self.learn_clock(millis, sent, now);
+        let mut commands = vec![cmd("TIME"), self.write.clone()];
+        if let Some(section) = section {
+            commands.push(info::command(section));
         }
+
+        let sent = self.clock.now();
+        let mut replies = self.send_heartbeat(commands, sent).await?.into_iter();
+        let received = self.clock.now();
+        self.liveness.heard(received);
+
+        let time = replies.next().and_then(Result::ok);
+        if let Some(millis) = time.as_ref().and_then(codec::time) {
+            self.learn_clock(millis, sent, received);
+        }
+
         let refusal = replies.next().and_then(handshake::refusal);
-        refusal.iter().for_each(|refusal| self.judge(refusal));
+        if let Some(refusal) = &refusal {
+            self.on_failure(refusal);
+        }
         *lock(&self.refusal) = refusal;
-        replies.next()?.ok()
+
+        replies.next().and_then(Result::ok)
+    }
+
+    /// Sends the `commands` of a heartbeat. If no replies come, records that and returns `None`.
+    async fn send_heartbeat(
+        &self,
+        commands: Vec<Cmd>,
+        sent: Time,
+    ) -> Option<Vec<RedisResult<Value>>> {
+        let Ok(outcome) = timeout(self.node_timeout, self.connection.requests(commands)).await
+        else {
+            self.on_timeout(sent);
+            return None;
+        };
+        let failure = match outcome {
+            Ok(replies) => return Some(replies),
+            Err(error) => self.on_error(&error),
+        };
+
+        // A supplied connection may time out sooner than `node_timeout`. No call can then wait for
+        // longer, so this counts as a full wait.
+        if failure == Cause::TimedOut {
+            let waited = self.node_timeout;
+            self.liveness.wants_heartbeat.notify_one();
+            self.liveness.unanswered(sent, waited, self.node_timeout);
+        }
+        None
     }
 
     /// Why the server refused the last heartbeat's write.
@@ -222,85 +283,109 @@ impl Session {
         lock(&self.refusal).clone()
     }
 
-    fn failed(&self, error: &RedisError) -> Cause {
+    // ---- What a call shows of the server
+
+    /// Classifies an error from redis-rs, and ends the session if the connection is unusable.
+    fn on_error(&self, error: &RedisError) -> Cause {
+        // An error with a code is a reply, and so a sign of life.
         if error.code().is_some() {
             self.liveness.heard(self.clock.now());
         }
+
         let failure = error::failure(error);
-        self.judge(&failure);
-        match failure {
-            // The login has worked before. The next handshake shows whether it has gone for good.
-            Cause::WrongServer(WrongServer::NeedsAuthentication) => failure.into_outage(),
-            failure => failure,
+        self.on_failure(&failure);
+
+        // The login has worked before. The next handshake shows whether it has gone for good.
+        if failure == Cause::WrongServer(WrongServer::NeedsAuthentication) {
+            return failure.into_outage();
+        }
+        failure
+    }
+
+    /// Asks for a heartbeat, and ends the session if `failure` shows that it is unusable.
+    fn on_failure(&self, failure: &Cause) {
+        self.liveness.wants_heartbeat.notify_one();
+        if let Some(end) = SessionEnd::after(failure) {
+            self.liveness.lose(end);
         }
     }
 
-    fn judge(&self, failure: &Cause) {
+    /// Asks for a heartbeat, and counts the timeout of a call sent at `sent` against the server.
+    fn on_timeout(&self, sent: Time) {
         self.liveness.wants_heartbeat.notify_one();
-        SessionEnd::after(failure).inspect(|end| self.liveness.lose(*end));
+
+        // A timeout that fires late means that this process was busy, so the connection's task may
+        // not have run either.
+        let waited = self.clock.now().since(sent);
+        if waited <= self.node_timeout + TIMER_SLACK {
+            self.liveness.unanswered(sent, waited, self.node_timeout);
+        }
     }
 
     /// See [`NodeClock::learn`].
     fn learn_clock(&self, millis: u64, sent: Time, received: Time) {
         lock(&self.node_clock).learn(millis, sent, received, self.drift);
     }
+}
 
-    fn unanswered(&self, started: Time) {
-        // A timeout that fires late means that this process was busy, so the connection's task may
-        // not have run either.
-        let waited = self.clock.now().since(started);
-        self.liveness.wants_heartbeat.notify_one();
-        if waited <= self.node_timeout + TIMER_SLACK {
-            self.liveness.unanswered(started, waited, self.node_timeout);
-        }
+/// Ends a session when it is dropped, unless it has been disarmed.
+struct EndOnDrop<'a>(&'a Liveness);
+
+impl EndOnDrop<'_> {
+    fn disarm(self) {
+        std::mem::forget(self);
     }
 }
 
-/// Ends a session if it is dropped. A call with a short deadline may never get to reload a script,
-/// but the next handshake loads it.
-struct EndsSession<'a>(&'a Liveness);
-
-impl Drop for EndsSession<'_> {
+impl Drop for EndOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.lose(SessionEnd::Broken);
+        let Self(liveness) = self;
+        liveness.lose(SessionEnd::Broken);
     }
 }
 
-/// Returns the handler that passes the pushes of the session `id` on to the driver.
+/// Says whether a push that arrives now counts.
+type CountsPush = Box<dyn Fn() -> bool + Send + Sync>;
+
+/// Returns the handler that passes a session's pushes on to the driver. It also ends the session
+/// when the connection closes.
 fn on_push(
     context: Context,
-    id: u64,
+    session_id: u64,
     liveness: Arc<Liveness>,
-    counts: impl Fn() -> bool + Send + Sync + 'static,
+    counts_push: CountsPush,
 ) -> OnPush {
     Box::new(move |push| {
         match push.kind {
             PushKind::Disconnection => liveness.lose(SessionEnd::Broken),
-            PushKind::Message if counts() => {
-                if let Some(push) = message(&context.channel, &push).and_then(codec::push) {
-                    context.inbox.push(super::Pushed {
-                        node: context.index,
-                        session_id: id,
-                        push,
-                    });
-                }
-            }
+            PushKind::Message if counts_push() => deliver(&push, session_id, &context),
             _ => {}
         }
         Ok(())
     })
 }
 
+/// Passes a message on to the driver, if it is a script's push to this client.
+fn deliver(info: &PushInfo, session_id: u64, context: &Context) {
+    let payload = message(&context.channel, info);
+    if let Some(push) = payload.and_then(codec::push) {
+        context.inbox.push(Pushed {
+            node: context.index,
+            session_id,
+            push,
+        });
+    }
+}
+
 /// Returns the payload if `push` is a message on `channel`.
 fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
-    let [on, payload] = push.data.as_slice() else {
+    let [push_channel, payload] = push.data.as_slice() else {
         return None;
     };
-    if codec::text(on)? == channel {
-        codec::text(payload)
-    } else {
-        None
+    if codec::text(push_channel)? != channel {
+        return None;
     }
+    codec::text(payload)
 }
 
 #[cfg(test)]
@@ -324,17 +409,11 @@ mod tests {
         assert_eq!(message("c", &push(&["d", "5 6 an id"])), None);
         assert_eq!(message("c", &push(&["c"])), None);
         assert_eq!(message("c", &push(&["c", "5 6 x", "more"])), None);
-        let unreadable = Value::BulkString(vec![b'1', b' ', 0xff]);
-        let data = vec![bulk("c"), unreadable];
-        assert_eq!(
-            message(
-                "c",
-                &PushInfo {
-                    kind: PushKind::Message,
-                    data
-                }
-            ),
-            None
-        );
+
+        let mut unreadable = push(&["c"]);
+        unreadable
+            .data
+            .push(Value::BulkString(vec![b'1', b' ', 0xff]));
+        assert_eq!(message("c", &unreadable), None);
     }
 }

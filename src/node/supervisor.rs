@@ -4,13 +4,17 @@
 //! A call uses the current session and never waits for a connection. We avoid redis-rs's
 //! reconnecting manager, which keeps a hung connection forever and lets its commands run late.
 
-use std::{pin::pin, sync::Arc};
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::BoxFuture;
 use redis::Value;
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use super::{
+    backoff::Backoff,
     codec::Invocation,
     context::Context,
     discovery::Discovery,
@@ -18,10 +22,7 @@ use super::{
     failover::{Leaving, Member, Primary, Task, TermState},
     history::KnownServers,
     log::NodeLog,
-    timing::{
-        FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD, LONGEST_BACKOFF, OUTAGE_BACKOFF,
-        STEADY_AFTER, USEFUL_AFTER, backoff,
-    },
+    timing::{FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD},
     transport::Endpoint,
     url::Target,
 };
@@ -32,8 +33,8 @@ use crate::{
         nodes::{Status, TermInfo},
         time::Time,
     },
-    runtime::{Owned, spawn},
-    telemetry,
+    runtime::{Owned, Rng, spawn},
+    telemetry::{self, Connected},
 };
 
 /// A call in flight, which yields one reply for each command. A dropped call sends nothing more,
@@ -45,11 +46,12 @@ pub(crate) struct Node {
     name: Arc<str>,
     state: watch::Receiver<NodeState>,
     /// See [`Leaving`].
-    leaves: watch::Sender<Option<u64>>,
+    leaving: watch::Sender<Option<u64>>,
     is_member: watch::Receiver<bool>,
     _supervisor: Owned,
 }
 
+/// What the supervisor publishes to its node.
 struct NodeState {
     /// The session, or why there is none.
     primary: Result<Arc<Primary>, Cause>,
@@ -67,34 +69,42 @@ impl Node {
         known: Arc<KnownServers>,
         started: Time,
     ) -> Self {
-        let partition = if context.settings.partitions > 1 {
-            format!(" (partition {})", context.partition)
-        } else {
-            String::new()
-        };
-        let name: Arc<str> = (target.name(context.index) + &partition).into();
-        let (sender, state) = watch::channel(NodeState::connecting(Down::Connecting.into()));
-        let ((leaves, leaving), (membership, is_member)) =
-            (watch::channel(None), watch::channel(false));
-        let discovery = Discovery::new(target, context.clone(), known.voters.clone());
+        let mut name = target.name(context.index);
+        if context.settings.partitions > 1 {
+            name += &format!(" (partition {})", context.partition);
+        }
+        let name: Arc<str> = name.into();
+
+        let initial_state = NodeState::connecting(Down::Connecting.into());
+        let (state_sender, state) = watch::channel(initial_state);
+        let (leaving, leaving_receiver) = watch::channel(None);
+        let (is_member_sender, is_member) = watch::channel(false);
+
         let supervisor = Supervisor {
             name: name.clone(),
+            discovery: Discovery::new(target, context.clone(), known.voters.clone()),
             context,
-            discovery,
             known,
-            state: sender,
-            leaving,
-            is_member: membership,
+            state: state_sender,
+            leaving: leaving_receiver,
+            is_member: is_member_sender,
             attempt: started,
             sessions: 0,
         };
+        let task = spawn(supervisor.run());
+
         Self {
             name,
             state,
-            leaves,
+            leaving,
             is_member,
-            _supervisor: Owned(spawn(supervisor.run())),
+            _supervisor: Owned(task),
         }
+    }
+
+    /// The present session, or why there is none.
+    fn primary(&self) -> Result<Arc<Primary>, Cause> {
+        self.state.borrow().live().cloned()
     }
 
     /// The node's address, without credentials.
@@ -115,7 +125,7 @@ impl Node {
     /// Why a connected node does not accept writes, as its last heartbeat found. Also asks for
     /// another heartbeat, so that the next answer is fresh.
     pub(crate) fn refusal(&self) -> Option<Cause> {
-        let primary = self.state.borrow().live().ok()?.clone();
+        let primary = self.primary().ok()?;
         primary.session.liveness.wants_heartbeat.notify_one();
         primary.refusal()
     }
@@ -128,42 +138,45 @@ impl Node {
     /// The run id of the server whose replies would count now, and the prefix of its keys.
     #[cfg(test)]
     pub(crate) fn trusted(&self) -> Option<(String, String)> {
-        let primary = self
-            .state
-            .borrow()
-            .live()
-            .ok()
-            .filter(|it| it.is_confirmed())?
-            .clone();
-        Some((
-            primary.session.found.run_id.clone()?,
-            primary.session.connection.key(""),
-        ))
+        let primary = self.primary().ok()?;
+        if !primary.is_confirmed() {
+            return None;
+        }
+
+        let run_id = primary.session.found.run_id.clone()?;
+        let key_prefix = primary.session.connection.key("");
+        Some((run_id, key_prefix))
     }
 
     /// Closes the connection, as a network could.
     #[cfg(feature = "cli")]
     pub(crate) fn disconnect(&self) {
-        self.state
-            .borrow()
-            .primary
-            .iter()
-            .for_each(|it| it.session.liveness.lose(SessionEnd::Broken));
+        if let Ok(primary) = &self.state.borrow().primary {
+            primary.session.liveness.lose(SessionEnd::Broken);
+        }
     }
 
-    /// Checks in with a new primary that awaits this client, if `reclaimed` returns the node's
-    /// highest counter for the session.
+    /// Checks in with a new primary that awaits this client. `reclaimed` gets the session's id, and
+    /// returns the node's highest counter once that server has all the client's votes and places.
     pub(crate) fn check_in(&self, reclaimed: impl FnOnce(u64) -> Option<u64>) {
         let state = self.state.borrow();
-        if let (Ok(primary), true) = (state.live(), state.term.is_awaited) {
-            reclaimed(primary.session.id).inspect(|counter| primary.set_reclaimed(*counter));
+        let Ok(primary) = state.live() else {
+            return;
+        };
+        if !state.term.is_awaited {
+            return;
+        }
+
+        if let Some(max_counter) = reclaimed(primary.session.id) {
+            primary.set_reclaimed(max_counter);
         }
     }
 
     /// The id of the present session and its term, if the client is an admitted member.
     pub(crate) fn term(&self) -> Option<(u64, TermInfo)> {
         let state = self.state.borrow();
-        Some((state.live().ok()?.session.id, state.term.info?))
+        let primary = state.live().ok()?;
+        Some((primary.session.id, state.term.info?))
     }
 
     /// Lets the client leave over the session `session_id`, whose server has all its releases.
@@ -186,25 +199,20 @@ impl Node {
     /// is under way, this follows it first, and checks in with the node's `max_counter`. The client
     /// must never count this node's votes again. Does nothing on a lone server.
     pub(crate) async fn leave(&self, max_counter: u64) {
-        self.leaves.send_replace(Some(max_counter));
-        let _ = self
-            .is_member
-            .clone()
-            .wait_for(|is_member| !is_member)
-            .await;
+        self.leaving.send_replace(Some(max_counter));
+
+        // An error means that the supervisor has ended, so there is nothing more to wait for.
+        let mut is_member = self.is_member.clone();
+        let _ = is_member.wait_for(|is_member| !is_member).await;
     }
 
     /// Waits until the replicas have what was written over the session `session_id`. Returns false
     /// if that session has ended.
     pub(crate) async fn replicate(&self, session_id: u64) -> bool {
-        let primary = self
-            .state
-            .borrow()
-            .live()
-            .ok()
-            .filter(|it| it.session.id == session_id)
-            .cloned();
-        OptionFuture::from(primary.as_deref().map(Primary::replicate)).await == Some(true)
+        match self.primary() {
+            Ok(primary) if primary.session.id == session_id => primary.replicate().await,
+            _ => false,
+        }
     }
 
     /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when
@@ -215,19 +223,20 @@ impl Node {
         invocation: Invocation,
         deadline: Time,
     ) -> PendingCall {
-        let primary = self.state.borrow().live().cloned();
+        let primary = self.primary();
+
         Box::pin(async move {
-            match primary? {
-                primary if primary.session.id == session_id => {
-                    primary.call(&invocation, deadline).await
-                }
-                _ => Err(Cause::Broken),
+            let primary = primary?;
+            if primary.session.id != session_id {
+                return Err(Cause::Broken);
             }
+            primary.call(&invocation, deadline).await
         })
     }
 }
 
 impl NodeState {
+    /// The state of a node whose next connection attempt has not ended yet.
     fn connecting(cause: Cause) -> Self {
         Self {
             primary: Err(cause),
@@ -239,24 +248,23 @@ impl NodeState {
     /// The session, unless it has just ended.
     fn live(&self) -> Result<&Arc<Primary>, Cause> {
         let primary = self.primary.as_ref().map_err(Clone::clone)?;
-        primary
-            .session
-            .liveness
-            .cause()
-            .map_or(Ok(primary), |end| Err(end.into()))
+        match primary.session.liveness.cause() {
+            Some(end) => Err(end.into()),
+            None => Ok(primary),
+        }
     }
 
     fn status(&self) -> Status {
+        let takeover = self.term.takeover;
         Status {
-            session: self
-                .live()
-                .map(|primary| primary.session.info(self.term.takeover)),
+            session: self.live().map(|primary| primary.session.info(takeover)),
             attempt: self.attempt,
             resumes: self.term.admitted_by,
         }
     }
 }
 
+/// The task that keeps a node connected.
 struct Supervisor {
     name: Arc<str>,
     context: Context,
@@ -272,231 +280,327 @@ struct Supervisor {
     sessions: u64,
 }
 
+/// A session that has ended.
+struct EndedSession {
+    cause: SessionEnd,
+    began: Time,
+    last_reply: Time,
+    /// The metrics count the node as up until this is dropped.
+    connected: Connected,
+}
+
 impl Supervisor {
+    /// Opens one session after another, until the client has left its term for good.
     async fn run(mut self) {
-        let (clock, mut log) = (self.context.clock, NodeLog::new(self.name.clone()));
-        // How many attempts in a row have failed, and how many sessions in a row were short-lived.
-        let (mut failures, mut short_lived) = (0_u32, 0_u32);
-        let (mut member, mut down_since) = (None, clock.now());
+        let clock = self.context.clock;
+        let mut log = NodeLog::new(self.name.clone());
+        let mut backoff = Backoff::new(clock.now());
+        // The membership outlives a session, so that the client can check in after a failover.
+        let mut member = None;
+
         loop {
-            match self.connect(&mut member).await {
+            let delay = match self.connect(&mut member).await {
                 Ok(primary) => {
-                    (failures, self.sessions) = (0, primary.session.id);
-                    let since = clock.now();
-                    let connected = log.connected(&primary.session, short_lived, since);
-                    let (end, last_reply) = self.serve(primary, &mut member, &mut log).await;
-                    if end == SessionEnd::Left && member.is_none() {
+                    self.sessions = primary.session.id;
+                    let ended = self.serve(primary, &mut member, &backoff, &mut log).await;
+                    if ended.cause == SessionEnd::Left && member.is_none() {
                         return;
                     }
-                    let is_steady = clock.now().since(since) >= STEADY_AFTER;
-                    short_lived = if is_steady {
-                        0
-                    } else {
-                        short_lived.saturating_add(1)
-                    };
-                    log.lost(end, short_lived, clock.now());
-                    drop(connected);
-                    down_since = clock.now();
-                    // A single disconnect is usually a restart, so reconnect at once. Do the same
-                    // after a short but useful session, because leases may depend on the next one
-                    // (L6).
-                    if short_lived > 1 && last_reply <= since.plus(USEFUL_AFTER) {
-                        backoff(short_lived, LONGEST_BACKOFF).await;
-                    }
+                    self.on_session_end(ended, &mut backoff, &mut log)
                 }
-                Err(Cause::WrongServer(WrongServer::InCluster))
-                    if self.discovery.enter_cluster() => {}
-                Err(error) => {
-                    let error = match error {
-                        Cause::WrongServer(WrongServer::NeedsAuthentication)
-                            if self.may_get_password(down_since) =>
-                        {
-                            error.into_outage()
-                        }
-                        Cause::WrongServer(_)
-                        | Cause::Down(_)
-                        | Cause::ConnectionRefused
-                        | Cause::Replica => error,
-                        other => other.into_outage(),
-                    };
-                    log.failed(&error, clock.now());
-                    if clock.now().since(down_since) > self.context.settings.timing.restart_grace {
-                        self.is_member.send_replace(false);
-                    }
-                    failures = failures.saturating_add(1);
-                    let (failures, longest) = if error.is_lasting() {
-                        (u32::MAX, LONGEST_BACKOFF)
-                    } else {
-                        let [least, most] = OUTAGE_BACKOFF;
-                        (
-                            failures,
-                            (clock.now().since(down_since) / 10).clamp(least, most),
-                        )
-                    };
-                    self.publish(Err(error), TermState::default());
-                    backoff(failures, longest).await;
-                }
+                Err(error) => self.on_connect_error(error, &mut backoff, &mut log),
+            };
+
+            if let Some(delay) = delay {
+                sleep(jittered(delay)).await;
             }
             self.attempt = clock.now();
         }
     }
 
-    /// Whether a refused password may be about to be replaced. A callback's token may be refreshed
-    /// a little late, but one that has never worked is probably wrong.
-    fn may_get_password(&self, down_since: Time) -> bool {
-        let is_new = self.context.clock.now().since(down_since) < LATE_PASSWORD;
-        self.context.settings.credentials.is_some() && (self.sessions > 0 || is_new)
-    }
+    // ---- Connecting
 
     /// Finds the server, opens a session, and joins the server's term if it has one.
     async fn connect(&self, member: &mut Option<Member>) -> Result<Primary, Cause> {
-        let (
-            Self {
-                discovery,
-                known,
-                context,
-                ..
-            },
-            asked,
-        ) = (self, self.context.clock.now());
-        let mut endpoint = discovery.find().await?;
-        self.resolve(&mut endpoint).await?;
-        let opened = Primary::open(
-            &endpoint,
-            asked,
-            self.sessions + 1,
+        let Self {
             discovery,
             known,
             context,
-        )
-        .await;
+            ..
+        } = self;
+
+        let look_up_began = context.clock.now();
+        let mut endpoint = discovery.find().await?;
+        self.resolve(&mut endpoint).await?;
+
+        let id = self.sessions + 1;
+        let opened = Primary::open(&endpoint, look_up_began, id, discovery, known, context).await;
         let primary = opened.map_err(|error| discovery.locate(&endpoint, error))?;
-        known
-            .claim(
-                context.index,
-                &self.name,
-                primary.session.found.run_id.as_deref(),
-            )
-            .map_err(|other| {
-                error::unsupported(format!(
-                    "the server is the same as node {other}, at a different address"
-                ))
-            })?;
-        Task {
-            primary: &primary,
-            discovery,
-            context,
-        }
-        .join(member)
-        .await?;
+        self.claim(&primary)?;
+
+        self.task(&primary).join(member).await?;
         primary.session.liveness.heard(context.clock.now());
         Ok(primary)
     }
 
     /// Looks the host name up. If that is slow, reports DNS as the reason why the node is down.
     async fn resolve(&self, endpoint: &mut Endpoint) -> Result<(), Cause> {
-        let mut lookup = pin!(endpoint.resolve(&self.context));
-        if let Ok(found) = timeout(self.context.settings.timing.node_timeout, &mut lookup).await {
-            return found;
+        let mut resolution = pin!(endpoint.resolve(&self.context));
+        let node_timeout = self.context.settings.timing.node_timeout;
+        if let Ok(outcome) = timeout(node_timeout, &mut resolution).await {
+            return outcome;
         }
-        let cause = Down::SlowDns.into();
-        self.state.send_modify(|state| state.primary = Err(cause));
-        self.report();
-        lookup.await
+
+        self.publish_obstacle(Down::SlowDns.into());
+        resolution.await
     }
 
-    /// Offers the session to callers until it ends. Returns the cause, and the time of the server's
-    /// last reply.
+    /// Fails if another node of the client leads to the same server, which must not have two votes.
+    fn claim(&self, primary: &Primary) -> Result<(), Cause> {
+        let run_id = primary.session.found.run_id.as_deref();
+        let claimed = self.known.claim(self.context.index, &self.name, run_id);
+
+        claimed.map_err(|other| {
+            let reason = format!("the server is the same as node {other}, at a different address");
+            error::unsupported(reason)
+        })
+    }
+
+    /// Logs and publishes a failed connection attempt. Returns the delay before the next one, if
+    /// there is one.
+    fn on_connect_error(
+        &self,
+        error: Cause,
+        backoff: &mut Backoff,
+        log: &mut NodeLog,
+    ) -> Option<Duration> {
+        // An address that leads into a cluster is no failure: the next attempt uses it as a seed.
+        if error == Cause::WrongServer(WrongServer::InCluster) {
+            let has_entered = self.discovery.enter_cluster();
+            if has_entered {
+                return None;
+            }
+        }
+
+        let now = self.context.clock.now();
+        let outage = backoff.outage(now);
+        let error = self.reason_for_being_down(error, outage);
+        log.failed(&error, now);
+
+        // After so long an outage, the client would refuse to check in (`Objection::LongOutage`).
+        // A shutdown then has no reason to wait for this node.
+        if outage > self.context.settings.timing.restart_grace {
+            self.is_member.send_replace(false);
+        }
+
+        let delay = backoff.after_failure(&error, now);
+        self.publish(Err(error), TermState::default());
+        Some(delay)
+    }
+
+    /// What callers are told of a connection attempt that failed with `error`, after an `outage` of
+    /// this length.
+    fn reason_for_being_down(&self, error: Cause, outage: Duration) -> Cause {
+        // Requests wait through an outage, whereas a wrong password would fail them.
+        let needs_password = error == Cause::WrongServer(WrongServer::NeedsAuthentication);
+        if needs_password && self.may_get_password(outage) {
+            return error.into_outage();
+        }
+
+        match error {
+            Cause::WrongServer(_) | Cause::Down(_) | Cause::ConnectionRefused | Cause::Replica => {
+                error
+            }
+            // Any other cause would read as the failure of the caller's own command.
+            _ => error.into_outage(),
+        }
+    }
+
+    /// Whether a refused password may be about to be replaced. A callback's token may be refreshed
+    /// a little late, but one that has never worked is probably wrong.
+    fn may_get_password(&self, outage: Duration) -> bool {
+        let has_callback = self.context.settings.credentials.is_some();
+        let has_worked = self.sessions > 0;
+        has_callback && (has_worked || outage < LATE_PASSWORD)
+    }
+
+    // ---- Serving
+
+    /// Offers the session to callers until it ends, and then updates the client's membership.
     async fn serve(
         &self,
         primary: Primary,
         member: &mut Option<Member>,
+        backoff: &Backoff,
         log: &mut NodeLog,
-    ) -> (SessionEnd, Time) {
-        let (primary, &Context { index, clock, .. }) = (Arc::new(primary), &self.context);
-        let (session, task) = (
-            &primary.session,
-            Task {
-                primary: &primary,
-                discovery: &self.discovery,
-                context: &self.context,
-            },
-        );
+    ) -> EndedSession {
+        let Context { index, clock, .. } = self.context;
+        let primary = Arc::new(primary);
+        let session = &primary.session;
+
+        let began = clock.now();
+        let connected = log.connected(session, backoff.short_lived(), began);
         self.known.remember_server(index, session, Time::NEVER);
+
         self.is_member.send_replace(member.is_some());
         if member.is_some() {
-            self.state
-                .send_modify(|state| state.primary = Err(primary.not_admitted()));
-            self.report();
+            // A member may use the node only once it is admitted (R14).
+            self.publish_obstacle(primary.not_admitted());
         }
-        let report = |term: TermState| {
-            log.term(&term, clock.now());
-            let is_admitted = term.admitted_by.is_none();
-            self.publish(
-                if is_admitted {
-                    Ok(primary.clone())
-                } else {
-                    Err(primary.not_admitted())
-                },
-                term,
-            );
-        };
-        let end = tokio::select! {
-            biased;
-            end = session.liveness.lost() => end,
-            never = self.send_heartbeats(&primary) => never,
-            end = task.run(member.as_mut(), self.leaving.clone(), report) => end,
-        };
-        *member = match (member.take(), end) {
-            (Some(member), SessionEnd::Left) => task.leave(member).await,
-            (_, SessionEnd::Expelled) => None,
-            (member, _) => member,
-        };
+
+        let cause = self.watch(&primary, member.as_mut(), log).await;
+
+        *member = self.membership_after(cause, &primary, member.take()).await;
         self.is_member.send_replace(member.is_some());
-        session.liveness.lose(end);
-        if matches!(end, SessionEnd::Broken | SessionEnd::Expelled) {
-            // This says nothing about the next connection, so a try waits for it.
-            self.state.send_replace(NodeState::connecting(end.into()));
-            self.report();
-        } else {
-            self.publish(Err(end.into()), TermState::default());
-        }
+
+        session.liveness.lose(cause);
+        self.publish_end(cause);
         self.known.remember_server(index, session, clock.now());
-        (end, session.liveness.last())
+
+        EndedSession {
+            cause,
+            began,
+            last_reply: session.liveness.last(),
+            connected,
+        }
     }
 
-    /// Never returns. A heartbeat that finds trouble ends the session.
-    async fn send_heartbeats(&self, primary: &Primary) -> SessionEnd {
-        let (clock, liveness) = (self.context.clock, &primary.session.liveness);
-        let mut sent = liveness.last();
+    /// Runs the session's heartbeats and the failover's task, until the session must end.
+    async fn watch(
+        &self,
+        primary: &Arc<Primary>,
+        member: Option<&mut Member>,
+        log: &mut NodeLog,
+    ) -> SessionEnd {
+        let task = self.task(primary);
+        let on_term = |term: TermState| {
+            log.term(&term, self.context.clock.now());
+            self.publish_term(primary, term);
+        };
+
+        tokio::select! {
+            biased;
+            end = primary.session.liveness.lost() => end,
+            never = self.send_heartbeats(primary) => match never {},
+            end = task.run(member, self.leaving.clone(), on_term) => end,
+        }
+    }
+
+    /// Sends heartbeats for ever. A heartbeat that finds trouble ends the session.
+    async fn send_heartbeats(&self, primary: &Primary) -> Infallible {
+        let mut last_sent = primary.session.liveness.last();
         loop {
-            let is_silent = liveness.last() < sent;
-            clock
-                .sleep_until(sent.plus(if is_silent { FAST_HEARTBEAT } else { HEARTBEAT }))
-                .await;
-            if primary.refusal().is_none() {
-                tokio::select! {
-                    biased;
-                    () = liveness.wants_heartbeat.notified() => {}
-                    () = clock.sleep_until(sent.plus(IDLE_HEARTBEAT)) => {}
-                }
-            }
-            sent = clock.now();
+            self.wait_for_heartbeat(primary, last_sent).await;
+            last_sent = self.context.clock.now();
             primary.heartbeat().await;
+
             // The heartbeat may have read the server's clock.
             self.report();
         }
     }
 
+    /// Waits until the next heartbeat is due, if the last one was sent at `last_sent`.
+    async fn wait_for_heartbeat(&self, primary: &Primary, last_sent: Time) {
+        let clock = self.context.clock;
+        let liveness = &primary.session.liveness;
+
+        let is_silent = liveness.last() < last_sent;
+        let least_interval = if is_silent { FAST_HEARTBEAT } else { HEARTBEAT };
+        clock.sleep_until(last_sent.plus(least_interval)).await;
+
+        // While the server refuses writes, only a heartbeat shows that it has recovered.
+        if primary.refusal().is_some() {
+            return;
+        }
+
+        tokio::select! {
+            biased;
+            () = liveness.wants_heartbeat.notified() => {}
+            () = clock.sleep_until(last_sent.plus(IDLE_HEARTBEAT)) => {}
+        }
+    }
+
+    /// The membership that remains after the session to `primary` has ended for this `cause`. If
+    /// the client wants to leave, this sends the command, which may fail.
+    async fn membership_after(
+        &self,
+        cause: SessionEnd,
+        primary: &Primary,
+        member: Option<Member>,
+    ) -> Option<Member> {
+        match cause {
+            SessionEnd::Left => self.task(primary).leave(member?).await,
+            SessionEnd::Expelled => None,
+            _ => member,
+        }
+    }
+
+    /// Logs the end of a session. Returns the delay before the next connection attempt, if there is
+    /// one.
+    fn on_session_end(
+        &self,
+        ended: EndedSession,
+        backoff: &mut Backoff,
+        log: &mut NodeLog,
+    ) -> Option<Duration> {
+        let now = self.context.clock.now();
+        let delay = backoff.after_session(ended.began, ended.last_reply, now);
+
+        log.lost(ended.cause, backoff.short_lived(), now);
+        drop(ended.connected);
+        delay
+    }
+
+    /// The failover's work for the session to `primary`.
+    fn task<'a>(&'a self, primary: &'a Primary) -> Task<'a> {
+        Task {
+            primary,
+            discovery: &self.discovery,
+            context: &self.context,
+        }
+    }
+
+    // ---- Publishing
+
+    /// Publishes the state of the term, and offers the session once the client is admitted.
+    fn publish_term(&self, primary: &Arc<Primary>, term: TermState) {
+        let is_admitted = term.admitted_by.is_none();
+        if is_admitted {
+            self.publish(Ok(primary.clone()), term);
+        } else {
+            self.publish(Err(primary.not_admitted()), term);
+        }
+    }
+
+    /// Publishes that the session has ended.
+    fn publish_end(&self, end: SessionEnd) {
+        if matches!(end, SessionEnd::Broken | SessionEnd::Expelled) {
+            // These ends say nothing about the next connection, so a try waits for that attempt.
+            self.state.send_replace(NodeState::connecting(end.into()));
+            self.report();
+        } else {
+            self.publish(Err(end.into()), TermState::default());
+        }
+    }
+
+    /// Publishes what the present attempt is waiting for, without counting that attempt as ended.
+    fn publish_obstacle(&self, cause: Cause) {
+        self.state.send_modify(|state| state.primary = Err(cause));
+        self.report();
+    }
+
+    /// Publishes the outcome of the present attempt.
     fn publish(&self, primary: Result<Arc<Primary>, Cause>, term: TermState) {
+        let attempt = Some(self.attempt);
         self.state.send_replace(NodeState {
             primary,
-            attempt: Some(self.attempt),
+            attempt,
             term,
         });
         self.report();
     }
 
+    /// Reports the published state to the driver.
     fn report(&self) {
         let status = self.state.borrow().status();
         self.context.inbox.report(self.context.index, status);
@@ -506,9 +610,18 @@ impl Supervisor {
 /// However the supervisor ends, its node is down from then on.
 impl Drop for Supervisor {
     fn drop(&mut self) {
+        // Each partition is a member of its own, but one warning is enough.
         if *self.is_member.borrow() && self.context.partition == 0 {
             telemetry::still_a_member(&self.name);
         }
+
         self.publish(Err(Down::Stopped.into()), TermState::default());
     }
+}
+
+/// A random time between half of `delay` and all of it, so that clients do not reconnect in
+/// lockstep.
+fn jittered(delay: Duration) -> Duration {
+    let half = delay / 2;
+    half + Rng.up_to(half)
 }

@@ -1,14 +1,10 @@
-//! The durations of the connection layer, its backoff, and its timeout.
+//! The durations of the connection layer, and its timeout.
 
 use std::{pin::pin, time::Duration};
 
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::{
-    error::Cause,
-    proto::time::Time,
-    runtime::{Clock, Rng},
-};
+use crate::{error::Cause, proto::time::Time, runtime::Clock};
 
 // ---- Connecting
 
@@ -18,23 +14,6 @@ pub(super) const CONNECT: Duration = Duration::from_secs(1);
 /// A peer that does not acknowledge data within this time is considered gone.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The backoff between connection attempts doubles from this.
-const LEAST_BACKOFF: Duration = Duration::from_millis(10);
-
-/// The longest backoff while the server cannot be reached: a tenth of the outage so far, within
-/// these bounds. It is short at first, because leases may be waiting to be renewed.
-pub(super) const OUTAGE_BACKOFF: [Duration; 2] =
-    [Duration::from_millis(250), Duration::from_secs(1)];
-
-/// The longest backoff while the server is unsuitable, or keeps closing connections.
-pub(super) const LONGEST_BACKOFF: Duration = Duration::from_secs(2);
-
-/// A session that ends sooner is short-lived. Several of those in a row cause a backoff.
-pub(super) const STEADY_AFTER: Duration = Duration::from_secs(5);
-
-/// A session that delivered replies for longer than this is reopened without backoff.
-pub(super) const USEFUL_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a new client waits for a `credentials` callback to return a password that works.
 pub(super) const LATE_PASSWORD: Duration = Duration::from_secs(2);
@@ -47,8 +26,10 @@ pub(super) const UPTIME_ERROR: Duration = Duration::from_secs(3);
 /// The interval between heartbeats while nothing is in doubt. Some services bill each command.
 pub(super) const IDLE_HEARTBEAT: Duration = Duration::from_secs(20);
 
-/// The least interval between heartbeats, and the shorter one while the server is silent.
+/// The least interval between heartbeats while the server replies.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(2);
+
+/// The least interval between heartbeats while the server is silent.
 pub(super) const FAST_HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// A call starts a little after its deadline was set, so even a full timeout may fall short by this
@@ -72,13 +53,6 @@ const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 /// A replica acknowledges once a second. After this long without that, it may have been promoted.
 pub(crate) const SILENT_REPLICA: Duration = Duration::from_secs(3);
 
-/// Sleeps before the next connection attempt, after this many `failures` in a row. The time is
-/// random, so that clients do not reconnect in lockstep.
-pub(super) async fn backoff(failures: u32, longest: Duration) {
-    let half = (LEAST_BACKOFF * (1 << failures.min(10))).min(longest) / 2;
-    sleep(half + Rng.up_to(half)).await;
-}
-
 /// Awaits `call`, and fails with [`Cause::TimedOut`] at `deadline`.
 ///
 /// If this process stalls past the deadline, the reply may have arrived but still be unread. The
@@ -90,18 +64,23 @@ pub(super) async fn timeout_at<T>(
     call: impl Future<Output = Result<T, Cause>>,
 ) -> Result<T, Cause> {
     let mut call = pin!(call);
-    let mut spare = MAX_CATCH_UP;
+    let mut catch_up_left = MAX_CATCH_UP;
+
     loop {
-        if let Ok(outcome) = timeout(deadline.since(clock.now()), &mut call).await {
+        let time_left = deadline.since(clock.now());
+        if let Ok(outcome) = timeout(time_left, &mut call).await {
             return outcome;
         }
+
         let now = clock.now();
-        let late = now.since(deadline);
-        if late <= STALL || spare.is_zero() {
+        let overrun = now.since(deadline);
+        let has_stalled = overrun > STALL;
+        if !has_stalled || catch_up_left.is_zero() {
             return Err(Cause::TimedOut);
         }
-        let extra = late.max(CATCH_UP).min(spare);
-        spare -= extra;
-        deadline = now.plus(extra);
+
+        let catch_up = overrun.max(CATCH_UP).min(catch_up_left);
+        catch_up_left -= catch_up;
+        deadline = now.plus(catch_up);
     }
 }

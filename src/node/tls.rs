@@ -6,7 +6,9 @@
 
 use std::{
     io,
+    net::SocketAddr,
     sync::{Arc, LazyLock},
+    time::Duration,
 };
 
 use rustls::{
@@ -17,7 +19,12 @@ use rustls::{
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::{context::Context, timing::CONNECT, transport::Stream, url::Address};
+use super::{
+    context::{CachedTls, Context},
+    socket::{self, Stream},
+    timing::CONNECT,
+    url::Address,
+};
 use crate::{
     error::{BuildError, Cause, Down, WrongServer},
     runtime::lock,
@@ -27,6 +34,7 @@ use crate::{
 /// How many `node_timeout`s a handshake may take. The whole attempt may take six.
 const HANDSHAKE_TIMEOUTS: u32 = 4;
 
+// The names of the settings, for errors.
 const CA: &str = "tls_ca_pem";
 const CLIENT: &str = "tls_client_pem";
 
@@ -35,126 +43,178 @@ static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
 
 /// Validates `settings`. `is_used` is set if any node has a TLS URL.
 pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), BuildError> {
+    if is_used {
+        let identity = current_identity(settings);
+        build(settings.ca.as_deref(), identity.as_ref())?;
+        return Ok(());
+    }
+
     // Reject unused TLS settings, because the user would believe that the connections are
     // encrypted.
     let unused = "has no effect because no node has a rediss:// URL";
-    match settings {
-        _ if is_used => {
-            let identity = settings.client.as_ref().map(|client| client.get(&()));
-            build(settings.ca.as_deref(), identity.as_ref()).map(drop)
-        }
-        TlsSettings { ca: Some(_), .. } => Err(BuildError::invalid(CA, unused)),
-        TlsSettings {
-            client: Some(_), ..
-        } => Err(BuildError::invalid(CLIENT, unused)),
-        _ => Ok(()),
+    if settings.ca.is_some() {
+        return Err(BuildError::invalid(CA, unused));
     }
+    if settings.client.is_some() {
+        return Err(BuildError::invalid(CLIENT, unused));
+    }
+    Ok(())
 }
 
-/// Opens a socket with `dial`, and makes the handshake. The outer error is a problem of the
-/// configuration: this client has refused the server.
-pub(super) async fn connect<F: Future<Output = io::Result<Box<dyn Stream>>>>(
+/// Opens a socket, and makes the handshake. The outer error means that this client has refused the
+/// server, or has got no reply. The inner error is the socket's or the server's.
+pub(super) async fn connect(
     address: &Address,
-    dial: impl Fn() -> F,
+    resolved: &[SocketAddr],
     context: &Context,
 ) -> Result<io::Result<Box<dyn Stream>>, Cause> {
-    let connector = TlsConnector::from(current(context).map_err(|it| failed(&it.to_string()))?);
-    let name = address
-        .host()
-        .and_then(|(host, _)| ServerName::try_from(host.to_owned()).ok());
-    let name = name.ok_or_else(|| failed("no certificate can be for this host name"))?;
-    let mut stream = match dial().await {
-        Ok(socket) => {
-            // A server without TLS waits for the rest of a command. This timeout comes before that
-            // of the whole attempt, which could not name the step.
-            let limit = context
-                .settings
-                .timing
-                .node_timeout
-                .saturating_mul(HANDSHAKE_TIMEOUTS);
-            let handshake = timeout(limit.max(CONNECT * 4 / 5), connector.connect(name, socket));
-            handshake.await.map_err(|_| Down::NoTlsReply)?
-        }
-        Err(error) => Err(error),
+    let config = current_config(context).map_err(|error| failed(&error.to_string()))?;
+    let connector = TlsConnector::from(config);
+    let name = server_name(address)?;
+
+    let socket = match socket::dial(address, resolved, context).await {
+        Ok(socket) => socket,
+        Err(error) => return Ok(Err(error)),
     };
-    // A server that is announced by its IP address may also have a certificate for that.
-    if let (
-        Some(ip),
-        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
-            ..
-        })),
-    ) = (address.ip(), refusal(&stream))
-        && let Ok(socket) = dial().await
+    let handshake = connector.connect(name, socket);
+    let Ok(mut outcome) = timeout(handshake_timeout(context), handshake).await else {
+        return Err(Down::NoTlsReply.into());
+    };
+
+    // A server that is announced by its IP address may have a certificate for that address instead.
+    // If this fails too, the first error is reported.
+    if let Some(ip) = address.ip()
+        && is_for_another_name(&outcome)
+        && let Ok(socket) = socket::dial(address, resolved, context).await
     {
-        stream = connector.connect(ip.into(), socket).await.or(stream);
+        outcome = connector.connect(ip.into(), socket).await.or(outcome);
     }
-    match refusal(&stream) {
+
+    match outcome {
+        Ok(stream) => Ok(Ok(Box::new(stream))),
+        Err(error) => match refusal(&error) {
+            Some(refusal) => Err(refusal),
+            None => Ok(Err(error)),
+        },
+    }
+}
+
+/// The name that the certificate of the server at `address` must be for.
+fn server_name(address: &Address) -> Result<ServerName<'static>, Cause> {
+    let invalid = || failed("no certificate can be for this host name");
+    let (host, _port) = address.host().ok_or_else(invalid)?;
+    ServerName::try_from(host.to_owned()).map_err(|_| invalid())
+}
+
+/// The time limit for a handshake. A server without TLS waits for the rest of a command, and never
+/// replies. This limit comes before that of the whole attempt, whose error could not name the step.
+fn handshake_timeout(context: &Context) -> Duration {
+    let node_timeout = context.settings.timing.node_timeout;
+    let limit = node_timeout.saturating_mul(HANDSHAKE_TIMEOUTS);
+    limit.max(CONNECT * 4 / 5)
+}
+
+/// Whether a handshake has failed because the server's certificate is for another name.
+fn is_for_another_name<T>(outcome: &io::Result<T>) -> bool {
+    let error = outcome.as_ref().err().and_then(rustls_error);
+    let Some(rustls::Error::InvalidCertificate(problem)) = error else {
+        return false;
+    };
+    matches!(problem, CertificateError::NotValidForNameContext { .. })
+}
+
+/// Why this client has refused the server, if that is why a handshake failed with `error`.
+fn refusal(error: &io::Error) -> Option<Cause> {
+    match rustls_error(error)? {
         // An alert from the server may be transient, as while its certificates are replaced.
-        None | Some(rustls::Error::AlertReceived(_)) => Ok(stream.map(|it| Box::new(it) as _)),
-        Some(rustls::Error::InvalidMessage(_)) => Err(failed(
+        rustls::Error::AlertReceived(_) => None,
+        rustls::Error::InvalidMessage(_) => Some(failed(
             "the reply is not TLS (if this port has no TLS, use redis://)",
         )),
-        Some(cause) => Err(failed(&cause.to_string())),
+        other => Some(failed(&other.to_string())),
     }
 }
 
-fn refusal<T>(outcome: &io::Result<T>) -> Option<&rustls::Error> {
-    outcome.as_ref().err()?.get_ref()?.downcast_ref()
+fn rustls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
 
-/// The configuration with the certificate that is current now. It is built again only when that
-/// has changed.
-fn current(context: &Context) -> Result<Arc<ClientConfig>, BuildError> {
+/// The configuration with the client's certificate that is current now. It is built again only when
+/// that certificate has changed.
+fn current_config(context: &Context) -> Result<Arc<ClientConfig>, BuildError> {
     let settings = &context.settings.tls;
-    let identity = settings.client.as_ref().map(|client| client.get(&()));
-    if let Some((_, config)) = lock(&context.tls).as_ref().filter(|it| it.0 == identity) {
-        return Ok(config.clone());
+    let identity = current_identity(settings);
+
+    if let Some(cached) = &*lock(&context.tls)
+        && cached.identity == identity
+    {
+        return Ok(cached.config.clone());
     }
+
     let config = Arc::new(build(settings.ca.as_deref(), identity.as_ref())?);
-    *lock(&context.tls) = Some((identity, config.clone()));
+    *lock(&context.tls) = Some(CachedTls {
+        identity,
+        config: config.clone(),
+    });
     Ok(config)
 }
 
+fn current_identity(settings: &TlsSettings) -> Option<TlsIdentity> {
+    settings.client.as_ref().map(|client| client.get(&()))
+}
+
+/// Builds a configuration that trusts `ca`, and shows the client's `identity` if there is one.
 fn build(ca: Option<&[u8]>, identity: Option<&TlsIdentity>) -> Result<ClientConfig, BuildError> {
-    let mut roots = RootCertStore::empty();
-    if let Some(pem) = ca {
-        for certificate in certificates(CA, pem)? {
-            roots.add(certificate).map_err(|_| {
-                BuildError::invalid(CA, "contains a certificate that cannot be parsed")
-            })?;
-        }
-    } else {
-        roots.add_parsable_certificates(SYSTEM_ROOTS.iter().cloned());
-    }
-    let missing = "has a rediss:// URL, but rustls has no crypto provider: enable the feature \
-                   `tls-ring` or `tls-aws-lc-rs`, or install one first";
-    let provider = provider().ok_or_else(|| BuildError::invalid("nodes", missing))?;
-    let config = ClientConfig::builder_with_provider(provider)
+    let roots = trusted_roots(ca)?;
+    let builder = ClientConfig::builder_with_provider(provider()?)
         .with_safe_default_protocol_versions()
         .map_err(|_| BuildError::invalid(CA, "cannot be used: no version of TLS is available"))?
         .with_root_certificates(roots);
+
     let Some((chain, key)) = identity else {
-        return Ok(config.with_no_client_auth());
+        return Ok(builder.with_no_client_auth());
     };
     let chain = certificates(CLIENT, chain)?;
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| BuildError::invalid(CLIENT, "contains no private key in PEM format"))?;
-    config
-        .with_client_auth_cert(chain, key)
-        .map_err(|error| BuildError::invalid(CLIENT, unfit(&error)))
+
+    let config = builder.with_client_auth_cert(chain, key);
+    config.map_err(|error| BuildError::invalid(CLIENT, unfit(&error)))
 }
 
-/// The provider that the process has installed, or else the one that a feature has chosen.
-fn provider() -> Option<Arc<CryptoProvider>> {
-    let chosen = [
+/// The authorities in `ca`, or else those that the platform trusts.
+fn trusted_roots(ca: Option<&[u8]>) -> Result<RootCertStore, BuildError> {
+    let mut roots = RootCertStore::empty();
+    let Some(pem) = ca else {
+        roots.add_parsable_certificates(SYSTEM_ROOTS.iter().cloned());
+        return Ok(roots);
+    };
+
+    let unparsable = "contains a certificate that cannot be parsed";
+    for certificate in certificates(CA, pem)? {
+        let added = roots.add(certificate);
+        added.map_err(|_| BuildError::invalid(CA, unparsable))?;
+    }
+    Ok(roots)
+}
+
+/// The crypto provider that the process has installed, or else the one that a feature has chosen.
+fn provider() -> Result<Arc<CryptoProvider>, BuildError> {
+    if let Some(installed) = CryptoProvider::get_default() {
+        return Ok(installed.clone());
+    }
+
+    let enabled = [
         #[cfg(feature = "tls-aws-lc-rs")]
         rustls::crypto::aws_lc_rs::default_provider(),
         #[cfg(any(feature = "tls-ring", feature = "cli"))]
         rustls::crypto::ring::default_provider(),
     ];
-    CryptoProvider::get_default()
-        .cloned()
-        .or(chosen.into_iter().next().map(Arc::new))
+    let chosen = enabled.into_iter().next().map(Arc::new);
+
+    let missing = "has a rediss:// URL, but rustls has no crypto provider: enable the feature \
+                   `tls-ring` or `tls-aws-lc-rs`, or install one first";
+    chosen.ok_or_else(|| BuildError::invalid("nodes", missing))
 }
 
 /// Explains why rustls rejected a certificate and key.
@@ -171,6 +231,7 @@ fn failed(reason: &str) -> Cause {
     WrongServer::Tls(reason.to_owned()).into()
 }
 
+/// Parses the certificates in `pem`, which is the value of `setting`. There must be at least one.
 fn certificates(
     setting: &'static str,
     pem: &[u8],

@@ -1,26 +1,24 @@
-//! Connections: resolving a host name, opening a connection or using the one that the user
-//! supplied, and sending commands.
+//! Connections: opening one or using the one that the user supplied, and sending commands.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use futures::future::select_ok;
 use redis::{
-    AsyncConnectionConfig, Cmd, ConnectionAddr, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
+    AsyncConnectionConfig, Cmd, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
     RedisConnectionInfo, RedisResult, Value,
     aio::{ConnectionManager, MultiplexedConnection, SendError},
 };
-use socket2::SockRef;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, lookup_host},
-    time::timeout,
-};
+use tokio::time::timeout;
 
-#[cfg(any(target_os = "linux", target_os = "android"))]
-use super::timing::USER_TIMEOUT;
 #[cfg(feature = "tls")]
 use super::tls;
-use super::{codec::Invocation, context::Context, error, info, timing::CONNECT, url::Address};
+use super::{
+    codec::Invocation,
+    context::Context,
+    error, info,
+    socket::{self, Stream},
+    timing::CONNECT,
+    url::Address,
+};
 use crate::{
     error::{Cause, Down},
     runtime::{Owned, Rng, spawn},
@@ -36,6 +34,7 @@ pub(super) type OnPush = Box<dyn Fn(PushInfo) -> Result<(), SendError> + Send + 
 /// The server that discovery has found.
 #[derive(Clone)]
 pub(super) enum Endpoint {
+    /// A server to which this crate connects.
     Own {
         address: Box<Address>,
         /// In a cluster, the prefix of each key.
@@ -44,6 +43,7 @@ pub(super) enum Endpoint {
         /// The IP addresses of the host, once it has been resolved.
         resolved: Vec<SocketAddr>,
     },
+    /// The server behind a connection that the user has supplied.
     Supplied(ConnectionManager),
 }
 
@@ -55,11 +55,6 @@ pub(super) struct KnownAs {
     /// Its run id, or its id in the cluster. Sentinels learn it some seconds after a failover.
     pub(super) process: Option<String>,
 }
-
-/// A socket, with or without TLS.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Endpoint {
     pub(super) fn new(address: Address, tag: Option<Arc<str>>, known_as: KnownAs) -> Self {
@@ -96,7 +91,8 @@ impl Endpoint {
         let Self::Own { known_as, .. } = self else {
             return None;
         };
-        Some(known_as.process.as_deref()? == process?)
+        let meant = known_as.process.as_deref()?;
+        Some(meant == process?)
     }
 
     /// What tells the primaries of a group apart. Sentinels may choose one server twice, with
@@ -107,8 +103,25 @@ impl Endpoint {
 
     /// Whether a connection can carry pushes, which needs RESP3.
     pub(super) fn can_push(&self) -> bool {
-        self.address()
-            .is_some_and(|it| it.info().redis_settings().protocol().supports_resp3())
+        let Some(address) = self.address() else {
+            return false;
+        };
+        address.info().redis_settings().protocol().supports_resp3()
+    }
+
+    /// Looks the host name up, if there is one. This is not part of connecting, whose timeout is
+    /// made for round trips: a resolver may take seconds, and has timeouts of its own.
+    pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), Cause> {
+        let Self::Own {
+            address, resolved, ..
+        } = self
+        else {
+            return Ok(());
+        };
+
+        let found = socket::resolve(address, context).await;
+        *resolved = found.map_err(|error| Down::Dns(error.to_string()))?;
+        Ok(())
     }
 
     /// Opens a connection for a few commands, without pushes or a handshake.
@@ -121,86 +134,68 @@ impl Endpoint {
     /// that answers first.
     pub(super) async fn open_any(mut self, context: &Context) -> Result<Connection, Cause> {
         self.resolve(context).await?;
+
         if let Self::Own { resolved, .. } = &mut self {
-            *resolved = Vec::from_iter(resolved.iter().copied().min_by_key(|_| Rng.uuid()));
+            let chosen = resolved.iter().copied().min_by_key(|_| Rng.uuid());
+            *resolved = Vec::from_iter(chosen);
         }
+
         self.open_resolved(context).await
     }
 
+    /// Like [`open`](Self::open), for an endpoint that has been resolved already.
     pub(super) async fn open_resolved(&self, context: &Context) -> Result<Connection, Cause> {
-        let opened = timeout(self.connect_timeout(context), self.connect(context, None)).await;
-        opened.unwrap_or(Err(Cause::TimedOut))?.ok_or(Cause::Broken)
-    }
-
-    /// Looks the host name up, if there is one. This is not part of connecting, whose timeout is
-    /// made for round trips: a resolver may take seconds, and has timeouts of its own.
-    pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), Cause> {
-        if let Self::Own {
-            address, resolved, ..
-        } = self
-            && let Some(host) = address.host()
-        {
-            let found = match address.ip().or(host.0.parse().ok()) {
-                Some(ip) => Ok(vec![(ip, host.1).into()]),
-                None => resolve(host, context).await,
-            };
-            *resolved = found.map_err(|error| Down::Dns(error.to_string()))?;
-        }
-        Ok(())
+        let attempt = self.connect(context, None);
+        let Ok(outcome) = timeout(self.connect_timeout(context), attempt).await else {
+            return Err(Cause::TimedOut);
+        };
+        outcome?.ok_or(Cause::Broken)
     }
 
     /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
     pub(super) fn connect_timeout(&self, context: &Context) -> Duration {
-        context
-            .settings
-            .timing
-            .node_timeout
-            .saturating_mul(self.round_trips())
-            .max(CONNECT)
+        let node_timeout = context.settings.timing.node_timeout;
+        node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
     }
 
     /// The number of sequential round trips needed to establish a connection.
     fn round_trips(&self) -> u32 {
-        // One each for the socket, `HELLO`, `INFO` and the subscription.
-        let plain = 4;
-        // TLS 1.2 adds two.
-        if self.address().is_some_and(Address::is_encrypted) {
-            plain + 2
-        } else {
-            plain
-        }
+        // The socket, `HELLO`, `INFO` and the subscription need one each. TLS 1.2 adds two.
+        let is_encrypted = self.address().is_some_and(Address::is_encrypted);
+        if is_encrypted { 6 } else { 4 }
     }
 
-    /// Opens a connection. Returns `None` if pushes are wanted, but the server or a proxy refuses
-    /// the `HELLO` that they need.
+    /// Opens a connection, which has pushes if there is an `on_push`. Returns `None` if the server
+    /// or a proxy refuses the `HELLO` that pushes need.
     pub(super) async fn connect(
         &self,
         context: &Context,
         on_push: Option<OnPush>,
     ) -> Result<Option<Connection>, Cause> {
-        let (address, tag, resolved) = match self {
+        match self {
             Self::Own {
                 address,
                 tag,
                 resolved,
                 ..
-            } => (address, tag.clone(), resolved),
-            Self::Supplied(manager) => {
-                return Ok(Some(Connection::Supplied {
-                    manager: manager.clone(),
-                    run_id: None,
-                }));
+            } => {
+                let wants_pushes = on_push.is_some();
+                let stream = open_stream(address, resolved, context).await?;
+                let login = current_login(address, context);
+
+                match log_in(stream, login, on_push, tag.clone()).await {
+                    Ok(connection) => Ok(Some(connection)),
+                    Err(error) if wants_pushes && error::refuses_pushes(&error) => Ok(None),
+                    Err(error) => Err(error::no_connection(&error)),
+                }
             }
-        };
-        let wants_pushes = on_push.is_some();
-        match open(address, resolved, on_push, context).await? {
-            Ok((own, task)) => Ok(Some(Connection::Own {
-                own,
-                tag,
-                task: Arc::new(task),
-            })),
-            Err(error) if wants_pushes && error::refuses_pushes(&error) => Ok(None),
-            Err(error) => Err(error::no_connection(&error)),
+            Self::Supplied(manager) => {
+                let manager = manager.clone();
+                Ok(Some(Connection::Supplied {
+                    manager,
+                    run_id: None,
+                }))
+            }
         }
     }
 }
@@ -211,10 +206,10 @@ pub(super) enum Connection {
     /// Made and watched by this crate. It closes with its last handle, even if replies are
     /// outstanding.
     Own {
-        own: MultiplexedConnection,
+        multiplexed: MultiplexedConnection,
         /// In a cluster, the prefix that puts all keys in one hash slot.
         tag: Option<Arc<str>>,
-        /// Only kept, unless the tool detaches it.
+        /// The connection's task, which ends when this is dropped. Only the tool reads this field.
         #[cfg_attr(not(feature = "cli"), allow(dead_code))]
         task: Arc<Owned>,
     },
@@ -233,11 +228,14 @@ impl Connection {
     /// gone.
     #[cfg(feature = "cli")]
     pub(super) fn detach(self) -> Option<MultiplexedConnection> {
-        let Self::Own { own, task, .. } = self else {
+        let Self::Own {
+            multiplexed, task, ..
+        } = self
+        else {
             return None;
         };
         std::mem::forget(task);
-        Some(own)
+        Some(multiplexed)
     }
 
     /// Whether the user supplied this connection.
@@ -261,19 +259,30 @@ impl Connection {
     /// Ties the connection to the incarnation that the handshake found. The crate's own connection
     /// ends with that incarnation anyway.
     pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), Cause> {
-        if let Self::Supplied { run_id, .. } = self {
-            let missing = "the server reports no run id, which a supplied connection needs (pass its URL instead)";
-            *run_id = Some(found.ok_or_else(|| error::unsupported(missing))?.into());
-        }
+        let Self::Supplied { run_id, .. } = self else {
+            return Ok(());
+        };
+        let Some(found) = found else {
+            return Err(error::unsupported(
+                "the server reports no run id, which a supplied connection needs (pass its URL \
+                 instead)",
+            ));
+        };
+
+        *run_id = Some(found.into());
         Ok(())
     }
 
     /// Sends one command.
     pub(super) async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
         match self {
-            Self::Own { own, .. } => own.clone().send_packed_command(cmd).await.and_then(refused),
+            Self::Own { multiplexed, .. } => {
+                let reply = multiplexed.clone().send_packed_command(cmd).await?;
+                into_result(reply)
+            }
             Self::Supplied { .. } => {
-                // Box this path, so that it does not enlarge the future of every call.
+                // Only a pipeline can show which incarnation has replied. Box this path, so that it
+                // does not enlarge the future of every call.
                 let mut replies = Box::pin(self.requests(vec![cmd.clone()])).await?;
                 replies.pop().unwrap_or(Ok(Value::Nil))
             }
@@ -295,153 +304,135 @@ impl Connection {
     /// Loads a script and calls it in one pipeline, so that no flush comes between the two.
     pub(super) async fn load_and_run(&self, load: Cmd, call: Cmd) -> RedisResult<Value> {
         let mut replies = self.requests(vec![load, call]).await?.into_iter();
-        let (loaded, reply) = (replies.next(), replies.next().unwrap_or(Ok(Value::Nil)));
-        // If the script failed to load, report that error instead of the resulting `NOSCRIPT`.
-        reply.map_err(|error| loaded.and_then(Result::err).unwrap_or(error))
+        let loaded = replies.next();
+        let reply = replies.next().unwrap_or(Ok(Value::Nil));
+
+        match (loaded, reply) {
+            // The failure to load says more than the `NOSCRIPT` that follows from it.
+            (Some(Err(load_error)), Err(_)) => Err(load_error),
+            (_, reply) => reply,
+        }
     }
 
     /// Sends commands in one round trip. A command that is refused does not hide the replies to the
     /// others.
-    ///
-    /// A pipeline travels over a single connection, so an `INFO` at its end shows which incarnation
-    /// has replied. If that is another incarnation, the commands fail as on a broken connection:
-    /// they may have run, their replies do not count, and the session ends (S2, S5).
     pub(super) async fn requests(&self, cmds: Vec<Cmd>) -> RedisResult<Vec<RedisResult<Value>>> {
         let mut pipeline = Pipeline::with_capacity(cmds.len() + 1);
         for cmd in cmds {
             pipeline.add_command(cmd);
         }
-        let values = match self.clone() {
-            Self::Own { mut own, .. } => {
-                own.send_packed_commands(&pipeline, 0, pipeline.len())
-                    .await?
-            }
+        let count = pipeline.len();
+
+        let replies = match self.clone() {
+            Self::Own {
+                mut multiplexed, ..
+            } => multiplexed.send_packed_commands(&pipeline, 0, count).await,
             Self::Supplied {
                 mut manager,
-                run_id,
-            } => {
-                if run_id.is_some() {
-                    pipeline.add_command(info::command("server"));
-                }
-                let mut values = manager
-                    .send_packed_commands(&pipeline, 0, pipeline.len())
-                    .await?;
-                if let Some(run_id) = run_id
-                    && !values
-                        .pop()
-                        .is_some_and(|server| info::has_run_id(&server, &run_id))
-                {
-                    return Err((ErrorKind::Io, "the server may have restarted").into());
-                }
-                values
-            }
+                run_id: None,
+            } => manager.send_packed_commands(&pipeline, 0, count).await,
+            Self::Supplied {
+                manager,
+                run_id: Some(run_id),
+            } => send_to_incarnation(manager, pipeline, &run_id).await,
         };
-        Ok(values.into_iter().map(refused).collect())
+        Ok(replies?.into_iter().map(into_result).collect())
     }
+}
+
+/// Sends `pipeline` over a supplied connection, and accepts the replies only from the incarnation
+/// `run_id`.
+///
+/// If another incarnation replies, the commands fail as on a broken connection: they may have run,
+/// their replies do not count, and the session ends (S2, S5).
+async fn send_to_incarnation(
+    mut manager: ConnectionManager,
+    mut pipeline: Pipeline,
+    run_id: &str,
+) -> RedisResult<Vec<Value>> {
+    // A pipeline travels over a single connection, so an `INFO` at its end shows who has replied.
+    pipeline.add_command(info::command("server"));
+    let count = pipeline.len();
+    let mut replies = manager.send_packed_commands(&pipeline, 0, count).await?;
+
+    let server = replies.pop();
+    if !server.is_some_and(|server| info::has_run_id(&server, run_id)) {
+        return Err((ErrorKind::Io, "the server may have restarted").into());
+    }
+    Ok(replies)
 }
 
 /// Converts an error reply, which redis-rs returns as a value, into an `Err`.
-fn refused(value: Value) -> RedisResult<Value> {
-    match value {
+fn into_result(reply: Value) -> RedisResult<Value> {
+    match reply {
         Value::ServerError(error) => Err(error.into()),
-        value => Ok(value),
+        reply => Ok(reply),
     }
 }
 
-#[cfg_attr(not(feature = "test-util"), allow(unused_variables))]
-async fn resolve(host: (&str, u16), context: &Context) -> io::Result<Vec<SocketAddr>> {
-    #[cfg(feature = "test-util")]
-    if let Some(transport) = &context.transport {
-        return transport.resolve(host.0).await;
-    }
-    Ok(lookup_host(host).await?.collect())
-}
-
-/// Connects once, and returns the connection and its task. The inner error is redis-rs's, and
-/// connecting with another protocol version may avoid it.
-async fn open(
+/// Opens a socket, with TLS if the address asks for it. The outer error is a failure of the TLS
+/// handshake that this client has detected.
+async fn open_stream(
     address: &Address,
     resolved: &[SocketAddr],
-    on_push: Option<OnPush>,
     context: &Context,
-) -> Result<RedisResult<(MultiplexedConnection, Owned)>, Cause> {
-    // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection
-    // attempt.
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None)
-        .set_pipeline_buffer_size(PIPELINE_BUFFER);
-    let (config, protocol) = match on_push {
-        Some(on_push) => (config.set_push_sender(on_push), ProtocolVersion::RESP3),
-        None => (config, ProtocolVersion::RESP2),
-    };
-    let dial = || dial(address, resolved, context);
-    let stream = match address.is_encrypted() {
-        #[cfg(feature = "tls")]
-        true => tls::connect(address, dial, context).await?,
-        _ => dial().await,
-    };
-    let open = async {
-        let login = login(address, context).set_protocol(protocol);
-        let (own, task) = MultiplexedConnection::new_with_config(&login, stream?, config).await?;
-        Ok((own, Owned(spawn(task))))
-    };
-    Ok(open.await)
+) -> Result<io::Result<Box<dyn Stream>>, Cause> {
+    #[cfg(feature = "tls")]
+    if address.is_encrypted() {
+        return tls::connect(address, resolved, context).await;
+    }
+
+    Ok(socket::dial(address, resolved, context).await)
 }
 
 /// The login for one attempt, with the password that is current now.
-fn login(address: &Address, context: &Context) -> RedisConnectionInfo {
+fn current_login(address: &Address, context: &Context) -> RedisConnectionInfo {
     let mut login = address.info().redis_settings().clone();
-    if let Some(credentials) = context
-        .settings
-        .credentials
-        .as_ref()
-        .filter(|_| !address.is_sentinel())
+
+    // The callback is for the servers with the data. A sentinel's login is in the URL.
+    if let Some(callback) = &context.settings.credentials
+        && !address.is_sentinel()
     {
-        let Credentials { username, password } = credentials.get(&context.node);
+        let Credentials { username, password } = callback.get(&context.node);
         login = login.set_password(password);
         if let Some(username) = username {
             login = login.set_username(username);
         }
     }
+
     // `CLIENT SETINFO` would double the commands of a look-up. The handshake names the connection.
     login.set_skip_set_lib_name()
 }
 
-/// Opens a socket to the first of the `resolved` addresses that answers.
-#[cfg_attr(not(feature = "test-util"), allow(unused_variables))]
-async fn dial(
-    address: &Address,
-    resolved: &[SocketAddr],
-    context: &Context,
-) -> io::Result<Box<dyn Stream>> {
-    match (address.info().addr(), resolved) {
-        #[cfg(unix)]
-        (ConnectionAddr::Unix(path), _) => {
-            Ok(Box::new(tokio::net::UnixStream::connect(path).await?))
-        }
-        (_, []) => Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            "the host has no address",
-        )),
-        _ => {
-            #[cfg(feature = "test-util")]
-            if let Some(transport) = &context.transport {
-                return Ok(Box::new(transport.connect(resolved[0]).await?));
-            }
-            let attempts = resolved.iter().map(|it| Box::pin(TcpStream::connect(*it)));
-            let (stream, _) = select_ok(attempts).await?;
-            configure(&SockRef::from(&stream))?;
-            Ok(Box::new(stream))
-        }
-    }
-}
+/// Logs in over `stream`, and spawns the connection's task. If the stream could not be opened,
+/// returns that error as redis-rs's, so that all failures are classified alike.
+async fn log_in(
+    stream: io::Result<Box<dyn Stream>>,
+    login: RedisConnectionInfo,
+    on_push: Option<OnPush>,
+    tag: Option<Arc<str>>,
+) -> RedisResult<Connection> {
+    // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection
+    // attempt.
+    let mut config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(PIPELINE_BUFFER);
 
-/// Without `nodelay` a slow server costs 40 ms more. Without `linger` of zero, the bytes left in
-/// the socket of an abandoned connection are still sent, and run late.
-fn configure(socket: &SockRef<'_>) -> io::Result<()> {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    socket.set_tcp_nodelay(true)?;
-    socket.set_linger(Some(Duration::ZERO))
+    // Only pushes need RESP3, which some servers and proxies refuse.
+    let mut protocol = ProtocolVersion::RESP2;
+    if let Some(on_push) = on_push {
+        config = config.set_push_sender(on_push);
+        protocol = ProtocolVersion::RESP3;
+    }
+    let login = login.set_protocol(protocol);
+
+    let (multiplexed, task) =
+        MultiplexedConnection::new_with_config(&login, stream?, config).await?;
+    let task = Arc::new(Owned(spawn(task)));
+    Ok(Connection::Own {
+        multiplexed,
+        tag,
+        task,
+    })
 }

@@ -1,6 +1,6 @@
 //! Where a node is: a parsed URL, and a name for it that holds no credentials.
 
-use std::{fmt, net::IpAddr};
+use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use redis::{
     ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
@@ -52,20 +52,22 @@ impl Target {
                 service,
                 login,
             } => {
-                let name = format!("{}/{service}/{}", list("sentinel", sentinels), login.db());
+                let url = group_url("sentinel", sentinels);
+                let name = format!("{url}/{service}/{}", login.db());
+
                 // Clients of one name share their look-ups, so they must need the same majority.
                 if *least == usual_count(sentinels) {
                     return name;
                 }
                 format!("{name}?sentinel_count={least}")
             }
-            Self::Cluster(seeds) => list("cluster", seeds),
+            Self::Cluster(seeds) => group_url("cluster", seeds),
             Self::Supplied(_) => format!("connection {index}"),
         }
     }
 
     /// The addresses that may lead into a cluster.
-    pub(super) fn seeds(&self) -> &[Address] {
+    fn seeds(&self) -> &[Address] {
         match self {
             Self::Address(seed) => std::slice::from_ref(seed),
             Self::Cluster(seeds) => seeds,
@@ -104,19 +106,161 @@ impl Target {
 }
 
 /// The URL of several servers, in an order that does not depend on the user's.
-fn list(kind: &str, addresses: &[Address]) -> String {
+fn group_url(kind: &str, addresses: &[Address]) -> String {
     let mut servers: Vec<_> = addresses.iter().map(Address::server).collect();
     servers.sort_unstable();
-    let scheme = if addresses.iter().any(Address::is_encrypted) {
-        "rediss"
-    } else {
-        "redis"
-    };
+
+    let is_encrypted = addresses.iter().any(Address::is_encrypted);
+    let scheme = if is_encrypted { "rediss" } else { "redis" };
     format!("{scheme}+{kind}://{}", servers.join(","))
 }
 
+/// How many sentinels exist at least, according to a URL without `sentinel_count`.
 fn usual_count(sentinels: &[Address]) -> usize {
     sentinels.len().max(USUAL_SENTINELS)
+}
+
+/// Splits a list of URLs at its commas, but not at those between the hosts of one URL.
+pub(crate) fn split(list: &str) -> Vec<&str> {
+    let mut urls = Vec::new();
+    let mut start = 0;
+
+    for (comma, _) in list.match_indices(',') {
+        if begins_with_scheme(&list[comma + 1..]) {
+            urls.push(list[start..comma].trim());
+            start = comma + 1;
+        }
+    }
+
+    let last = list[start..].trim().trim_end_matches(',');
+    urls.push(last);
+    urls
+}
+
+fn begins_with_scheme(text: &str) -> bool {
+    let Some((scheme, _)) = text.trim_start().split_once("://") else {
+        return false;
+    };
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte == b'+';
+    scheme.bytes().all(is_allowed)
+}
+
+/// Parses the URL of a node. The error says what is wrong, without quoting it.
+pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+
+    match scheme.split_once('+') {
+        Some((scheme, "sentinel")) => GroupUrl::split(scheme, rest)?.to_sentinels(),
+        Some((scheme, "cluster")) => GroupUrl::split(scheme, rest)?.to_cluster(),
+        _ => {
+            let address = Address::parse(url)?;
+            Ok(Target::Address(Box::new(address)))
+        }
+    }
+}
+
+/// The parts of a URL that may have several hosts. redis-rs cannot parse such a URL, so each host
+/// gets a URL of its own.
+struct GroupUrl<'a> {
+    /// The scheme without `+sentinel` or `+cluster`.
+    scheme: &'a str,
+    /// The user and the password with their `@`, or nothing.
+    login: &'a str,
+    /// The hosts and their ports, separated by commas.
+    hosts: &'a str,
+    path: &'a str,
+    query: &'a str,
+}
+
+impl<'a> GroupUrl<'a> {
+    /// Splits the `rest` of a URL, which follows the `://`.
+    fn split(scheme: &'a str, rest: &'a str) -> Result<Self, &'static str> {
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let login_length = authority.rfind('@').map_or(0, |at| at + 1);
+        let (login, hosts) = authority.split_at(login_length);
+
+        // A special character in a password may have made the URL split at the wrong place.
+        if authority.contains('#') || path.contains(['@', '#']) || query.contains(['@', '#']) {
+            return Err("percent-encode the special characters in its passwords (`/` is %2F)");
+        }
+
+        // The path appears in the node's name, so a misplaced password must not pass.
+        if path.contains('=') {
+            return Err("its parameters must follow a `?`");
+        }
+
+        Ok(Self {
+            scheme,
+            login,
+            hosts,
+            path,
+            query,
+        })
+    }
+
+    /// Reads this as `redis+cluster://[login@]seed,seed,…`.
+    fn to_cluster(&self) -> Result<Target, &'static str> {
+        let seeds = self.addresses(SERVER_PARAMETERS)?;
+        if !matches!(self.path, "" | "0") {
+            return Err("a cluster has only database 0");
+        }
+        Ok(Target::Cluster(seeds))
+    }
+
+    /// Reads this as `redis+sentinel://[login@]sentinel,sentinel,…/service[/database]`.
+    fn to_sentinels(&self) -> Result<Target, &'static str> {
+        let addresses = self.addresses(SENTINEL_PARAMETERS)?;
+
+        let (service, db) = self.path.split_once('/').unwrap_or((self.path, ""));
+        if service.is_empty() {
+            return Err(
+                "it lacks the name of the service, as in redis+sentinel://s1,s2,s3/mymaster",
+            );
+        }
+
+        // The URL's login and database are the primary's. Each look-up replaces the host.
+        let any_host = self.hosts().next().unwrap_or_default();
+        let primary_url = self.url_of(any_host, db);
+        let login = Address::parse_with(&primary_url, SENTINEL_PARAMETERS)?;
+        let least = least_sentinels(&primary_url, &addresses)?;
+
+        let mut sentinels = Vec::new();
+        for (address, host) in addresses.iter().zip(self.hosts()) {
+            let sentinel = address.to_sentinel(&self.url_of(host, ""));
+            sentinels.push(sentinel.ok_or("it has an invalid host")?);
+        }
+        check_sentinels(&sentinels)?;
+
+        Ok(Target::Sentinel {
+            sentinels,
+            least,
+            service: service.to_owned(),
+            login: Box::new(login),
+        })
+    }
+
+    fn hosts(&self) -> impl Iterator<Item = &'a str> {
+        self.hosts.split(',').map(str::trim)
+    }
+
+    /// The address of each host. The URL may have these `parameters`.
+    fn addresses(&self, parameters: &[&str]) -> Result<Vec<Address>, &'static str> {
+        let urls = self.hosts().map(|host| self.url_of(host, ""));
+        urls.map(|url| Address::parse_with(&url, parameters))
+            .collect()
+    }
+
+    /// The URL of the database `db` on one `host`.
+    fn url_of(&self, host: &str, db: &str) -> String {
+        let Self {
+            scheme,
+            login,
+            query,
+            ..
+        } = self;
+        format!("{scheme}://{login}{host}/{db}?{query}")
+    }
 }
 
 /// How many sentinels exist at least, according to a URL that lists these.
@@ -134,112 +278,133 @@ fn least_sentinels(url: &str, sentinels: &[Address]) -> Result<usize, &'static s
     }
 }
 
-/// Refuses the parameters that would be ignored. The error quotes none, since it may be a password.
-fn check_parameters(keys: &[String], known: &[&str]) -> Result<(), &'static str> {
-    for (index, key) in keys.iter().enumerate() {
-        if keys[..index].contains(key) {
-            return Err("it has a parameter twice");
-        }
-        if known.contains(&key.as_str()) {
-            continue;
-        }
+/// Refuses sentinels whose login is incomplete, or that are listed twice.
+fn check_sentinels(sentinels: &[Address]) -> Result<(), &'static str> {
+    if sentinels.iter().any(Address::lacks_password) {
+        return Err("it has a sentinel_username, but no sentinel_password");
+    }
 
-        return Err(match key.as_str() {
-            "ssl" | "tls" => {
-                "it has an unknown parameter; rediss:// turns TLS on, and redis:// off"
-            }
-            "db" => "it has an unknown parameter; the database belongs in the path, as in /3",
-            _ => "it has an unknown parameter; timeouts and the like are settings of the builder",
-        });
+    let servers: BTreeSet<&str> = sentinels.iter().map(Address::server).collect();
+    if servers.len() < sentinels.len() {
+        return Err("it lists a sentinel twice");
     }
     Ok(())
 }
 
-/// Splits a list of URLs at its commas, but not at those between the hosts of one URL.
-pub(crate) fn split(urls: &str) -> Vec<&str> {
-    let is_scheme = |text: &str| {
-        text.bytes()
-            .all(|byte| byte.is_ascii_lowercase() || byte == b'+')
-    };
-    let begins_url = |rest: &str| {
-        rest.trim_start()
-            .split_once("://")
-            .is_some_and(|(scheme, _)| is_scheme(scheme))
-    };
-    let (mut found, mut start) = (Vec::new(), 0);
-    for (comma, _) in urls
-        .match_indices(',')
-        .filter(|(comma, _)| begins_url(&urls[comma + 1..]))
-    {
-        found.push(urls[start..comma].trim());
-        start = comma + 1;
-    }
-    found.push(urls[start..].trim().trim_end_matches(','));
-    found
+/// The parts of one server's URL that are checked before redis-rs reads it. No error quotes a part,
+/// since it may be a password.
+struct ServerUrl<'a> {
+    scheme: &'a str,
+    has_login: bool,
+    host: Option<&'a str>,
+    path: &'a str,
+    query: Option<&'a str>,
+    /// The names of the parameters in `query`.
+    keys: Vec<String>,
+    fragment: Option<&'a str>,
 }
 
-/// Parses the URL of a node. The error says what is wrong, without quoting it.
-pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    let Some((scheme, kind @ ("sentinel" | "cluster"))) = scheme.split_once('+') else {
-        return Address::parse(url).map(|address| Target::Address(Box::new(address)));
-    };
-    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let (login, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
-    if authority.contains('#') || path.contains(['@', '#']) || query.contains(['@', '#']) {
-        return Err("percent-encode the special characters in its passwords (`/` is %2F)");
-    }
-    // The path appears in the node's name, so a misplaced password must not pass.
-    if path.contains('=') {
-        return Err("its parameters must follow a `?`");
-    }
-    let url_of = |host: &str, db: &str| format!("{scheme}://{login}{}/{db}?{query}", host.trim());
-    let hosts: Vec<&str> = hosts.split(',').collect();
-    let parameters = if kind == "cluster" {
-        SERVER_PARAMETERS
-    } else {
-        SENTINEL_PARAMETERS
-    };
-    let mut members = hosts
-        .iter()
-        .map(|host| Address::parse_with(&url_of(host, ""), parameters))
-        .collect::<Result<Vec<_>, _>>()?;
-    if kind == "cluster" {
-        return if matches!(path, "" | "0") {
-            Ok(Target::Cluster(members))
-        } else {
-            Err("a cluster has only database 0")
-        };
+impl ServerUrl<'_> {
+    /// Refuses a URL of which a part would be ignored, or could reveal a password. It may have
+    /// these `parameters`, unless it is that of a socket.
+    fn check(&self, parameters: &[&str]) -> Result<(), &'static str> {
+        if matches!(self.scheme, "rediss" | "valkeys") {
+            self.check_tls()?;
+        }
+        self.check_location()?;
+        if self.fragment.is_some() {
+            return Err("it has a fragment");
+        }
+
+        if !self.is_socket() {
+            return self.check_parameters(parameters);
+        }
+        if self.has_login {
+            return Err("the login of a socket belongs in the parameters `user` and `pass`");
+        }
+        self.check_parameters(SOCKET_PARAMETERS)
     }
 
-    let (service, db) = path.split_once('/').unwrap_or((path, ""));
-    if service.is_empty() {
-        return Err("it lacks the name of the service, as in redis+sentinel://s1,s2,s3/mymaster");
+    fn is_socket(&self) -> bool {
+        self.scheme.contains("unix")
     }
-    let login = Box::new(Address::parse_with(&url_of(hosts[0], db), parameters)?);
-    let least = least_sentinels(&url_of(hosts[0], db), &members)?;
-    for (sentinel, host) in members.iter_mut().zip(hosts) {
-        *sentinel = sentinel
-            .of_sentinel(&url_of(host, ""))
-            .ok_or("it has an invalid host")?;
+
+    /// Refuses a URL for TLS that this build cannot connect to as asked.
+    fn check_tls(&self) -> Result<(), &'static str> {
+        if self.fragment == Some("insecure") {
+            return Err(
+                "#insecure is not supported: without verification anyone could pose as the \
+                 server; trust its certificate authority with tls_ca_pem instead",
+            );
+        }
+        if self.fragment.is_some() {
+            return Err("it has a fragment");
+        }
+        if !cfg!(feature = "tls") {
+            return Err("TLS requires the feature `tls-ring` or `tls-aws-lc-rs` of redlock-fifo");
+        }
+        Ok(())
     }
-    if members.iter().any(Address::lacks_password) {
-        return Err("it has a sentinel_username, but no sentinel_password");
+
+    /// Checks the host and the path. Both may appear in the node's name, so a misplaced password
+    /// must not pass.
+    fn check_location(&self) -> Result<(), &'static str> {
+        let host = self.host.unwrap_or_default();
+        if host.is_empty() && !self.is_socket() {
+            return Err("it has no host");
+        }
+
+        // A `?` or `#` in a password ends the host early, and the start of the password would pass
+        // for the port.
+        let has_at_sign = |part: Option<&str>| part.is_some_and(|text| text.contains('@'));
+        if self.host.is_some() && (has_at_sign(self.query) || has_at_sign(self.fragment)) {
+            return Err("percent-encode the special characters in its password (`#` is %23)");
+        }
+
+        if host.contains(',') {
+            return Err("several hosts need redis+sentinel://, redis+cluster://, or a URL each");
+        }
+        if host.contains('=') || self.path.contains('=') {
+            return Err("its parameters must follow a `?`");
+        }
+        Ok(())
     }
-    if members
-        .iter()
-        .enumerate()
-        .any(|(index, one)| members[..index].iter().any(|it| it.server == one.server))
+
+    /// Refuses a parameter that would be ignored, because it is repeated or not `known`.
+    fn check_parameters(&self, known: &[&str]) -> Result<(), &'static str> {
+        for (index, key) in self.keys.iter().enumerate() {
+            if self.keys[..index].contains(key) {
+                return Err("it has a parameter twice");
+            }
+            if !known.contains(&key.as_str()) {
+                return Err(unknown_parameter(key));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The error for an unknown parameter, with a hint at what the user may have meant.
+fn unknown_parameter(key: &str) -> &'static str {
+    match key {
+        "ssl" | "tls" => "it has an unknown parameter; rediss:// turns TLS on, and redis:// off",
+        "db" => "it has an unknown parameter; the database belongs in the path, as in /3",
+        _ => "it has an unknown parameter; timeouts and the like are settings of the builder",
+    }
+}
+
+/// The error for a URL that redis-rs cannot split into its parts.
+fn unparsable(url: &str) -> &'static str {
+    // The scheme is not to blame if it works with a valid host.
+    if let Some((scheme, _)) = url.split_once("://")
+        && parse_redis_url(&format!("{scheme}://a")).is_some()
     {
-        return Err("it lists a sentinel twice");
+        return "its host or port could not be parsed; give each server a URL of its own, and \
+                percent-encode special characters in a password (`/` is %2F)";
     }
-    Ok(Target::Sentinel {
-        sentinels: members,
-        least,
-        service: service.to_owned(),
-        login,
-    })
+
+    "it does not start with redis://, rediss://, redis+sentinel://, redis+cluster:// or \
+     redis+unix://"
 }
 
 /// The address of one server and how to log in there.
@@ -262,94 +427,43 @@ impl Address {
 
     /// Parses a URL that may have these `parameters`, unless it is that of a socket.
     fn parse_with(url: &str, parameters: &[&str]) -> Result<Self, &'static str> {
-        let url = parse_redis_url(url).ok_or_else(|| {
-            let scheme = url.split_once("://").map(|(scheme, _)| scheme);
-            if scheme.is_some_and(|scheme| parse_redis_url(&format!("{scheme}://a")).is_some()) {
-                "its host or port could not be parsed; give each server a URL of its own, and percent-encode special characters in a password (`/` is %2F)"
-            } else {
-                "it does not start with redis://, rediss://, redis+sentinel://, redis+cluster:// or redis+unix://"
-            }
-        })?;
-        if matches!(url.scheme(), "rediss" | "valkeys") {
-            match url.fragment() {
-                None => {}
-                Some("insecure") => {
-                    return Err(
-                        "#insecure is not supported: without verification anyone could pose as the server; \
-                                trust its certificate authority with tls_ca_pem instead",
-                    );
-                }
-                Some(_) => return Err("it has a fragment"),
-            }
-            if !cfg!(feature = "tls") {
-                return Err(
-                    "TLS requires the feature `tls-ring` or `tls-aws-lc-rs` of redlock-fifo",
-                );
-            }
-        }
-        if !url.scheme().contains("unix") && url.host_str().is_none_or(str::is_empty) {
-            return Err("it has no host");
-        }
-        // The start of such a password would pass for the port, and so appear in the node's name.
-        if url.has_host()
-            && [url.query(), url.fragment()]
-                .into_iter()
-                .flatten()
-                .any(|it| it.contains('@'))
-        {
-            return Err("percent-encode the special characters in its password (`#` is %23)");
-        }
-        if url.host_str().is_some_and(|host| host.contains(',')) {
-            return Err("several hosts need redis+sentinel://, redis+cluster://, or a URL each");
-        }
-        // The host and a socket's path appear in the node's name, so a misplaced password must not
-        // pass.
-        if url.host_str().is_some_and(|host| host.contains('=')) || url.path().contains('=') {
-            return Err("its parameters must follow a `?`");
-        }
-        if url.fragment().is_some() {
-            return Err("it has a fragment");
-        }
-        let keys = Vec::from_iter(url.query_pairs().map(|(key, _)| key.into_owned()));
-        let is_socket = url.scheme().contains("unix");
-        if is_socket && (!url.username().is_empty() || url.password().is_some()) {
-            return Err("the login of a socket belongs in the parameters `user` and `pass`");
-        }
-        check_parameters(
-            &keys,
-            if is_socket {
-                SOCKET_PARAMETERS
-            } else {
-                parameters
-            },
-        )?;
+        let url = parse_redis_url(url).ok_or_else(|| unparsable(url))?;
 
-        let chosen = url.query_pairs().any(|(key, _)| key == "protocol");
-        // redis-rs's own message may quote the URL, so it is not passed on.
-        let info = url.into_connection_info();
-        let info =
-            info.map_err(|_| "its host, database, protocol or credentials could not be parsed")?;
-        let settings = info.redis_settings().clone();
-        let settings = if chosen {
-            settings
-        } else {
-            settings.set_protocol(ProtocolVersion::RESP3)
+        let parts = ServerUrl {
+            scheme: url.scheme(),
+            has_login: !url.username().is_empty() || url.password().is_some(),
+            host: url.host_str(),
+            path: url.path(),
+            query: url.query(),
+            keys: url.query_pairs().map(|(key, _)| key.into_owned()).collect(),
+            fragment: url.fragment(),
         };
+        parts.check(parameters)?;
+        let has_protocol = parts.keys.iter().any(|key| key == "protocol");
+
+        // redis-rs's own message may quote the URL, so it is not passed on.
+        let Ok(info) = url.into_connection_info() else {
+            return Err("its host, database, protocol or credentials could not be parsed");
+        };
+
+        // redis-rs defaults to RESP2, which cannot carry pushes.
+        let mut settings = info.redis_settings().clone();
+        if !has_protocol {
+            settings = settings.set_protocol(ProtocolVersion::RESP3);
+        }
         Ok(Self::new(info.set_redis_settings(settings)))
     }
 
+    /// The address that `info` describes, with its names for errors and logs.
     fn new(info: ConnectionInfo) -> Self {
-        let server = match info.addr() {
-            ConnectionAddr::Unix(path) => format!("unix:{}", path.display()),
-            addr => authority(addr),
-        };
+        let server = server_of(info.addr());
+        let db = info.redis_settings().db();
         let name = match info.addr() {
             ConnectionAddr::Unix(_) => server.clone(),
-            ConnectionAddr::TcpTls { .. } => {
-                format!("rediss://{server}/{}", info.redis_settings().db())
-            }
-            _ => format!("redis://{server}/{}", info.redis_settings().db()),
+            ConnectionAddr::TcpTls { .. } => format!("rediss://{server}/{db}"),
+            _ => format!("redis://{server}/{db}"),
         };
+
         Self {
             info,
             name,
@@ -360,54 +474,66 @@ impl Address {
     }
 
     /// Another server of the same group, with the same login. An empty `host` stands for this
-    /// server's.
+    /// server's. Returns `None` if `host` is not valid.
     pub(super) fn at(&self, host: &str, port: u16) -> Option<Self> {
-        let mut addr = match self.info.addr() {
-            ConnectionAddr::Unix(_) => ConnectionAddr::Tcp("127.0.0.1".to_owned(), port),
-            addr => addr.clone(),
-        };
-        let (ConnectionAddr::Tcp(own_host, own_port)
-        | ConnectionAddr::TcpTls {
-            host: own_host,
-            port: own_port,
-            ..
-        }) = &mut addr
-        else {
-            return None;
-        };
-        // The name appears in errors and logs, so arbitrary server output must not pass.
-        if !host
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte))
-        {
+        // The host appears in errors and logs, so arbitrary server output must not pass.
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
+        if !host.bytes().all(is_allowed) {
             return None;
         }
-        match (host, self.ip) {
-            ("", None) => {}
-            ("", Some(ip)) => *own_host = ip.to_string(),
-            _ => host.clone_into(own_host),
+
+        let host = if host.is_empty() {
+            self.dialled_host()
+        } else {
+            host.to_owned()
+        };
+
+        let mut addr = self.info.addr().clone();
+        match &mut addr {
+            // A TLS address is changed in place, so that it keeps its other fields.
+            ConnectionAddr::TcpTls {
+                host: tls_host,
+                port: tls_port,
+                ..
+            } => {
+                *tls_host = host;
+                *tls_port = port;
+            }
+            ConnectionAddr::Tcp(..) | ConnectionAddr::Unix(_) => {
+                addr = ConnectionAddr::Tcp(host, port)
+            }
+            _ => return None,
         }
-        *own_port = port;
         Some(Self::new(self.info.clone().set_addr(addr)))
     }
 
-    /// Lets the certificate of a server that is known by its IP address be for `name` instead.
-    pub(super) fn certified_as(self, name: Option<&str>) -> Self {
-        match (self.info.addr(), name) {
-            (ConnectionAddr::TcpTls { host, port, .. }, Some(name))
-                if host.parse::<IpAddr>().is_ok() =>
-            {
-                let info = self
-                    .at(name, *port)
-                    .map_or_else(|| self.info.clone(), |it| it.info);
-                Self {
-                    ip: host.parse().ok(),
-                    info,
-                    ..self
-                }
-            }
-            _ => self,
+    /// The host to which a connection goes. A Unix socket is on this machine.
+    fn dialled_host(&self) -> String {
+        if let Some(ip) = self.ip {
+            return ip.to_string();
         }
+        let host = self.host().map_or("127.0.0.1", |(host, _)| host);
+        host.to_owned()
+    }
+
+    /// Lets the certificate of a server that is known by its IP address be for `name` instead.
+    pub(super) fn certified_as(mut self, name: Option<&str>) -> Self {
+        let Some(name) = name else {
+            return self;
+        };
+        let ConnectionAddr::TcpTls { host, port, .. } = self.info.addr() else {
+            return self;
+        };
+        let Ok(ip) = host.parse() else {
+            return self;
+        };
+
+        // The client still dials the IP address, and shows it in errors and logs.
+        if let Some(named) = self.at(name, *port) {
+            self.info = named.info;
+        }
+        self.ip = Some(ip);
+        self
     }
 
     /// The address to dial instead of looking the host name up.
@@ -416,21 +542,23 @@ impl Address {
     }
 
     /// The sentinel at this host, with the port and the sentinel's login from `url`.
-    fn of_sentinel(&self, url: &str) -> Option<Self> {
-        let (url, mut login) = (parse_redis_url(url)?, RedisConnectionInfo::default());
+    fn to_sentinel(&self, url: &str) -> Option<Self> {
+        let url = parse_redis_url(url)?;
+
+        let mut login = RedisConnectionInfo::default();
         for (key, value) in url.query_pairs() {
-            login = match &*key {
-                "sentinel_username" => login.set_username(value),
-                "sentinel_password" => login.set_password(value),
-                _ => login,
-            };
+            match &*key {
+                "sentinel_username" => login = login.set_username(value),
+                "sentinel_password" => login = login.set_password(value),
+                _ => {}
+            }
         }
-        let sentinel = self.at("", url.port().unwrap_or(SENTINEL_PORT))?;
-        Some(Self {
-            info: sentinel.info.set_redis_settings(login),
-            is_sentinel: true,
-            ..sentinel
-        })
+
+        let port = url.port().unwrap_or(SENTINEL_PORT);
+        let mut sentinel = self.at("", port)?;
+        sentinel.info = sentinel.info.set_redis_settings(login);
+        sentinel.is_sentinel = true;
+        Some(sentinel)
     }
 
     pub(super) fn is_sentinel(&self) -> bool {
@@ -442,13 +570,13 @@ impl Address {
         login.username().is_some() && login.password().is_none()
     }
 
+    /// Whether the server is on this machine, as a Unix socket always is.
     fn is_local(&self) -> bool {
-        let (ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. }) = self.info.addr()
-        else {
+        let Some((host, _)) = self.host() else {
             return true;
         };
-        host.eq_ignore_ascii_case("localhost")
-            || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        let is_loopback = host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        is_loopback || host.eq_ignore_ascii_case("localhost")
     }
 
     pub(super) fn db(&self) -> i64 {
@@ -473,9 +601,9 @@ impl Address {
 
     /// The host's name, unless the URL has an IP address or a path.
     pub(super) fn host_name(&self) -> Option<&str> {
-        self.host()
-            .map(|(host, _)| host)
-            .filter(|host| host.parse::<IpAddr>().is_err())
+        let (host, _) = self.host()?;
+        let is_ip = host.parse::<IpAddr>().is_ok();
+        (!is_ip).then_some(host)
     }
 
     /// Whether the server is known only by a host name.
@@ -505,16 +633,20 @@ impl fmt::Debug for Address {
     }
 }
 
-/// The host and port in canonical form.
-fn authority(addr: &ConnectionAddr) -> String {
+/// The host and port, or the socket, in a canonical form. Two spellings of one server give the same
+/// text.
+fn server_of(addr: &ConnectionAddr) -> String {
     let (host, port) = match addr {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
             (host, *port)
         }
+        ConnectionAddr::Unix(path) => return format!("unix:{}", path.display()),
         other => return other.to_string(),
     };
+
     let host = host.trim_end_matches('.').to_ascii_lowercase();
-    if host.contains(':') {
+    let is_ipv6 = host.contains(':');
+    if is_ipv6 {
         format!("[{host}]:{port}")
     } else {
         format!("{host}:{port}")
