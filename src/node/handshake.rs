@@ -216,11 +216,8 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
 fn incarnation(identity: &Identity, millis: u64, sent: Time, received: Time) -> Incarnation {
     let into_second = Duration::from_millis(millis % 1000);
 
-    // Zero stands for an unknown incarnation.
-    let id = identity
-        .run_id
-        .as_deref()
-        .map_or(0, |run_id| digest(run_id) | 1);
+    // The lowest bit is set because a `PinnedScript` names an unknown incarnation as 0.
+    let id = identity.run_id.as_deref().map(|run_id| digest(run_id) | 1);
 
     Incarnation {
         id,

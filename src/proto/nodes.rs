@@ -16,8 +16,8 @@ use crate::error::Cause;
 /// One incarnation of a server: the life of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Incarnation {
-    /// A digest of the run id; 0 if the server reports none.
-    pub(crate) id: u64,
+    /// A digest of the run id; `None` if the server reports none.
+    pub(crate) id: Option<u64>,
     /// The server started between these two times.
     pub(crate) earliest_start: Time,
     pub(crate) latest_start: Time,
@@ -498,7 +498,7 @@ mod tests {
     /// A node whose incarnation `id` started at `start`, reached at 100 s.
     fn up(id: u64, start: u64) -> Status {
         let incarnation = Incarnation {
-            id,
+            id: Some(id),
             earliest_start: at(start),
             latest_start: at(start),
             has_uptime: true,

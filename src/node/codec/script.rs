@@ -90,12 +90,12 @@ impl Script {
 #[derive(Debug)]
 pub(in crate::node) struct PinnedScript {
     script: Script,
-    incarnation: u64,
+    incarnation: Option<u64>,
     hash: String,
 }
 
 impl PinnedScript {
-    pub(in crate::node) fn of(script: Script, incarnation: u64) -> Self {
+    pub(in crate::node) fn of(script: Script, incarnation: Option<u64>) -> Self {
         let code = Self::code(script, incarnation);
         Self {
             script,
@@ -112,7 +112,8 @@ impl PinnedScript {
         load(&Self::code(self.script, self.incarnation))
     }
 
-    fn code(script: Script, incarnation: u64) -> String {
+    fn code(script: Script, incarnation: Option<u64>) -> String {
+        let incarnation = incarnation.unwrap_or(0);
         format!("{}\n-- {incarnation:x}", script.code())
     }
 }

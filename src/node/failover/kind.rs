@@ -84,7 +84,7 @@ impl Kind {
             incarnation.may_have_restarted(timing) && !timing.restart_grace.is_zero();
 
         // A look-up could not tell a server without a run id from another.
-        let has_run_id = incarnation.id != 0;
+        let has_run_id = incarnation.id.is_some();
 
         let until = incarnation.latest_start.plus(YOUNG);
         if now < until && may_have_restarted && has_run_id {
@@ -131,7 +131,7 @@ mod tests {
             replication: Some(replication),
             has_record: false,
             incarnation: Incarnation {
-                id: 1,
+                id: Some(1),
                 earliest_start: start,
                 latest_start: start,
                 has_uptime: true,

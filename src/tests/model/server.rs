@@ -115,7 +115,7 @@ impl Server {
             self.started
         };
         let incarnation = Incarnation {
-            id: self.restarts + 1,
+            id: Some(self.restarts + 1),
             earliest_start: start,
             latest_start: start,
             has_uptime: true,

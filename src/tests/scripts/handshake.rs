@@ -64,7 +64,7 @@ async fn a_connection_reports_its_incarnation_its_start_and_its_clock() {
     let before = Clock::Boot.now();
     let rig = Rig::open(&server.url()).up().await;
     let session = rig.session().expect("up");
-    assert!(session.pushes && session.incarnation.id != 0);
+    assert!(session.pushes && session.incarnation.id.is_some());
     // The server has just started, and may seem older only by a small margin.
     assert!(session.incarnation.latest_start.since(before) < Duration::from_secs(20));
     assert!(before.since(session.incarnation.latest_start) < Duration::from_secs(3));
