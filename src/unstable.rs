@@ -8,7 +8,8 @@ use crate::{BuildError, Builder, FifoRedlock, admin::Admin, node::probe};
 pub use crate::{
     error::{Cause, Down, Role, WrongServer},
     node::probe::{
-        ClientList, Probe, ProbedReplica, ProbedServer, Sentinels, command_failure, keys,
+        ClientList, Probe, ProbedReplica, ProbedServer, ProbedTerms, Sentinels, command_failure,
+        keys,
     },
 };
 

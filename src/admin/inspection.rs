@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     error::NodeError,
-    node::codec::NodeReport,
+    node::codec::{NodeReport, ReportedPlace, ReportedVote},
     proto::{
         id::{Kind, Origin, TAKEN_AWAY, uuid_of},
         quorum::Quorum,
@@ -60,7 +60,7 @@ impl Inspection {
     pub(super) fn of_node(reports: Vec<NodeReport>) -> Self {
         let mut view = Self::default();
         for report in reports {
-            for (id, remaining) in report.owner.into_iter().chain(report.shared) {
+            for ReportedVote { id, remaining } in report.owner.into_iter().chain(report.shared) {
                 view.holders.push(RequestInfo {
                     id,
                     ticket: None,
@@ -72,7 +72,12 @@ impl Inspection {
             view.queue_length += report.waiting.saturating_sub(report.queue.len() as u64);
 
             // Ticket 0 is not a waiter but the holder, queued to regain a vote that the node lost.
-            for (id, ticket, remaining) in report.queue {
+            for ReportedPlace {
+                id,
+                ticket,
+                remaining,
+            } in report.queue
+            {
                 if ticket > 0 {
                     view.waiters.push(RequestInfo {
                         id,

@@ -139,14 +139,21 @@ impl KnownServers {
         })
     }
 
-    /// Records the server of a session that ends at `ended`.
-    pub(super) fn remember_server(&self, index: NodeIndex, session: &Session, ended: Time) {
+    /// Records the server of a session that ends at `ended`. It has received all the node's commands
+    /// since `up_since`.
+    pub(super) fn remember_server(
+        &self,
+        index: NodeIndex,
+        session: &Session,
+        up_since: Time,
+        ended: Time,
+    ) {
         let end = session.liveness.cause();
         let former = Former {
             run_id: session.found.run_id.clone(),
             last_reply: session.liveness.last(),
             ended,
-            up_since: session.found.incarnation.latest_start,
+            up_since,
             has_moved: matches!(end, Some(SessionEnd::Moved | SessionEnd::Switched)),
         };
         self.with_history(index, session, |history| history.former = Some(former));

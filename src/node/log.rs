@@ -30,6 +30,8 @@ pub(super) struct NodeLog {
     incarnation: Option<Incarnation>,
     /// The id of the last term.
     term_id: Option<String>,
+    /// Whether the state of a term has been reported at all, with or without an id.
+    has_seen_term: bool,
     /// Whether a failover has been logged, but not yet the end of its pause.
     is_paused: bool,
 }
@@ -52,6 +54,7 @@ impl NodeLog {
             has_warned: Warnings::default(),
             incarnation: None,
             term_id: None,
+            has_seen_term: false,
             is_paused: false,
         }
     }
@@ -158,8 +161,10 @@ impl NodeLog {
 
     /// Logs the failover that began a term, and the end of its pause.
     pub(super) fn term(&mut self, term: &TermState, now: Time) {
-        let previous_id = self.term_id.replace(term.id.clone());
-        let is_new_term = previous_id != self.term_id;
+        let is_first_report = !self.has_seen_term;
+        let is_new_term = self.term_id != term.id;
+        self.has_seen_term = true;
+        self.term_id.clone_from(&term.id);
 
         // Only a term that began with a failover has a recovery.
         let Some(recovery) = &term.recovery else {
@@ -172,7 +177,7 @@ impl NodeLog {
         let is_open = pause_left.is_zero();
 
         // A failover that was over before this client first connected is no news.
-        let was_over_before = previous_id.is_none() && is_open;
+        let was_over_before = is_first_report && is_open;
         if is_new_term && !was_over_before {
             let objection = term.objection.map(Objection::text);
             telemetry::failover(&self.name, pause_left, recovery, objection);

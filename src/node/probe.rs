@@ -72,9 +72,8 @@ pub struct ProbedServer {
     pub hides_replication: bool,
     /// The replicas that the server lists.
     pub replicas: Vec<ProbedReplica>,
-    /// If the server serves in terms: the keys of the term record, and how long the primary
-    /// lease lasts.
-    pub terms: Option<([String; 5], Duration)>,
+    /// Set if the server serves in terms.
+    pub terms: Option<ProbedTerms>,
     /// The key of the counter that all names share if there are fewer than three nodes.
     pub shared_counter: String,
     /// Why the server's votes do not count yet for a new client.
@@ -93,6 +92,15 @@ pub struct ProbedServer {
     pub is_group: bool,
     /// Whether `address_lag` applies to the node.
     pub has_lag: bool,
+}
+
+/// How a replicated server serves in terms.
+#[derive(Debug)]
+pub struct ProbedTerms {
+    /// The keys of the term record.
+    pub record_keys: [String; 5],
+    /// How long the primary lease lasts.
+    pub primary_lease: Duration,
 }
 
 /// A replica, which would serve the clients after a failover.
@@ -184,7 +192,7 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
     let primary = open(&endpoint, discovery, context).await?;
     let primary_lease = primary.term_lease();
     let term = read_term(&primary, discovery, context).await?;
-    let pause = pause(&primary.session, &term, context);
+    let pause = pause(&primary, &term, context);
     let attachments = attachments(&primary.session, context).await;
 
     let Session {
@@ -219,10 +227,13 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,
-        terms: primary_lease.map(|lease| (term_keys(prefix), lease)),
+        terms: primary_lease.map(|primary_lease| ProbedTerms {
+            record_keys: term_keys(prefix),
+            primary_lease,
+        }),
         shared_counter: shared_counter(prefix),
         pause,
-        is_term_begun: !term.id.is_empty(),
+        is_term_begun: term.id.is_some(),
         recovery: term.recovery,
         silent_replicas,
         hides_attachments: attachments.is_none(),
@@ -274,10 +285,10 @@ async fn read_term(
 }
 
 /// Why a new client that had only this server would not count its votes yet.
-fn pause(session: &Session, term: &TermState, context: &Context) -> Option<Cause> {
+fn pause(primary: &Primary, term: &TermState, context: &Context) -> Option<Cause> {
     let now = context.clock.now();
     let status = Status {
-        session: Ok(session.info(term.takeover)),
+        session: Ok(primary.info(term.takeover)),
         attempt: Some(now),
         resumes: None,
     };

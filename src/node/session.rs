@@ -24,10 +24,7 @@ use super::{
 };
 use crate::{
     error::{Cause, SessionEnd, WrongServer},
-    proto::{
-        nodes::{NodeClock, SessionInfo, Takeover},
-        time::Time,
-    },
+    proto::{nodes::NodeClock, time::Time},
     runtime::{Clock, lock},
 };
 
@@ -122,15 +119,8 @@ impl Session {
         }))
     }
 
-    /// The connection as the protocol sees it.
-    pub(super) fn info(&self, takeover: Option<Takeover>) -> SessionInfo {
-        SessionInfo {
-            id: self.id,
-            incarnation: self.found.incarnation,
-            clock: *lock(&self.node_clock),
-            pushes: self.found.listens,
-            takeover,
-        }
+    pub(super) fn node_clock(&self) -> NodeClock {
+        *lock(&self.node_clock)
     }
 
     // ---- Scripts

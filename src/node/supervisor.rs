@@ -257,7 +257,7 @@ impl NodeState {
     fn status(&self) -> Status {
         let takeover = self.term.takeover;
         Status {
-            session: self.live().map(|primary| primary.session.info(takeover)),
+            session: self.live().map(|primary| primary.info(takeover)),
             attempt: self.attempt,
             resumes: self.term.admitted_by,
         }
@@ -440,7 +440,9 @@ impl Supervisor {
 
         let began = clock.now();
         let connected = log.connected(session, backoff.short_lived(), began);
-        self.known.remember_server(index, session, Time::NEVER);
+        let up_since = primary.incarnation.latest_start;
+        self.known
+            .remember_server(index, session, up_since, Time::NEVER);
 
         self.is_member.send_replace(member.is_some());
         if member.is_some() {
@@ -455,7 +457,8 @@ impl Supervisor {
 
         session.liveness.lose(cause);
         self.publish_end(cause);
-        self.known.remember_server(index, session, clock.now());
+        self.known
+            .remember_server(index, session, up_since, clock.now());
 
         EndedSession {
             cause,

@@ -16,14 +16,27 @@ pub(crate) type Parse<T> = fn(&[Value]) -> Result<T, Cause>;
 /// A lock's or a semaphore's state on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeReport {
-    /// The owner of the exclusive vote, and the time that it has left.
-    pub(crate) owner: Option<(String, Duration)>,
-    /// The owners of the shared votes and their remaining times, the longest first.
-    pub(crate) shared: Vec<(String, Duration)>,
+    /// The exclusive vote.
+    pub(crate) owner: Option<ReportedVote>,
+    /// The shared votes, the longest first.
+    pub(crate) shared: Vec<ReportedVote>,
     /// The total number of waiters.
     pub(crate) waiting: u64,
-    /// The first waiters in order: the id, the ticket, and the time that the place has left.
-    pub(crate) queue: Vec<(String, u64, Duration)>,
+    /// The first waiters, in order.
+    pub(crate) queue: Vec<ReportedPlace>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReportedVote {
+    pub(crate) id: String,
+    pub(crate) remaining: Duration,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReportedPlace {
+    pub(crate) id: String,
+    pub(crate) ticket: u64,
+    pub(crate) remaining: Duration,
 }
 
 /// Parses the reply of `inspect.lua`.
@@ -52,14 +65,16 @@ fn read_report(word: &str, values: &[Value]) -> Option<NodeReport> {
     if word != "report" {
         return None;
     }
-    let [owner, time_left, waiting, shared, queue] = values else {
+    let [owner, remaining, waiting, shared, queue] = values else {
         return None;
     };
 
     // The id is empty if no writer has the vote.
-    let owner_id = shown(owner)?;
-    let time_left = duration(time_left)?;
-    let owner = (!owner_id.is_empty()).then_some((owner_id, time_left));
+    let vote = ReportedVote {
+        id: shown(owner)?,
+        remaining: duration(remaining)?,
+    };
+    let owner = (!vote.id.is_empty()).then_some(vote);
 
     Some(NodeReport {
         owner,
@@ -69,18 +84,25 @@ fn read_report(word: &str, values: &[Value]) -> Option<NodeReport> {
     })
 }
 
-fn read_shared_vote(vote: &Value) -> Option<(String, Duration)> {
-    let [id, time_left] = array(vote)? else {
+fn read_shared_vote(vote: &Value) -> Option<ReportedVote> {
+    let [id, remaining] = array(vote)? else {
         return None;
     };
-    Some((shown(id)?, duration(time_left)?))
+    Some(ReportedVote {
+        id: shown(id)?,
+        remaining: duration(remaining)?,
+    })
 }
 
-fn read_waiter(waiter: &Value) -> Option<(String, u64, Duration)> {
-    let [id, ticket, time_left] = array(waiter)? else {
+fn read_waiter(waiter: &Value) -> Option<ReportedPlace> {
+    let [id, ticket, remaining] = array(waiter)? else {
         return None;
     };
-    Some((shown(id)?, number(ticket)?, duration(time_left)?))
+    Some(ReportedPlace {
+        id: shown(id)?,
+        ticket: number(ticket)?,
+        remaining: duration(remaining)?,
+    })
 }
 
 /// Reads the answer `page`, whose shape the header of `list.lua` gives.

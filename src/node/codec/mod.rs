@@ -28,7 +28,7 @@ pub(crate) use self::invocation::words;
 #[cfg(any(feature = "cli", feature = "test-util"))]
 pub(crate) use self::script::sha1;
 pub(crate) use self::{
-    admin::{NodeReport, Parse, page, report, revoked},
+    admin::{NodeReport, Parse, ReportedPlace, ReportedVote, page, report, revoked},
     answer::envelope,
     batch::{push, replies},
     invocation::Invocation,

@@ -224,9 +224,18 @@ fn a_report_shows_values_that_other_programs_wrote() {
     let millis = Duration::from_millis;
 
     let listed = report_of(&[0xff], "w 3 4").expect("a report");
-    assert_eq!(listed.owner, Some(("\u{fffd}".to_owned(), millis(8))));
+    let vote = ReportedVote {
+        id: "\u{fffd}".to_owned(),
+        remaining: millis(8),
+    };
+    let place = ReportedPlace {
+        id: "w".to_owned(),
+        ticket: 3,
+        remaining: millis(4),
+    };
+    assert_eq!(listed.owner, Some(vote));
     assert_eq!(listed.waiting, 1);
-    assert_eq!(listed.queue, [("w".to_owned(), 3, millis(4))]);
+    assert_eq!(listed.queue, [place]);
     assert_eq!(report_of(b"", "w 3 4").expect("a report").owner, None);
     assert_eq!(report_of(b"h", "w 3"), Err(Cause::Garbled));
 }

@@ -84,8 +84,8 @@ enum CheckIn {
 /// What a client reports of a term.
 #[derive(Clone, Debug, Default)]
 pub(in crate::node) struct TermState {
-    /// Empty if the server has no terms, or no client has begun this one.
-    pub(in crate::node) id: String,
+    /// `None` if the server has no terms, or no client has begun this one.
+    pub(in crate::node) id: Option<String>,
     pub(in crate::node) joined: Time,
     pub(in crate::node) takeover: Option<Takeover>,
     /// Set if the term began with a failover.
@@ -213,7 +213,7 @@ impl Member {
         let older_entries_end = self.joined_at.plus(server.timing.entry_ttl);
 
         TermState {
-            id: self.reading.record.id.clone().unwrap_or_default(),
+            id: self.reading.record.id.clone(),
             joined: self.joined_at,
             takeover: self.takeover,
             recovery: self.reading.recovery(),

@@ -31,13 +31,19 @@ use crate::{
         timing::{SILENT_REPLICA, timeout_at},
         transport::Endpoint,
     },
-    proto::time::Time,
+    proto::{
+        nodes::{Incarnation, SessionInfo, Takeover},
+        time::Time,
+    },
     runtime::{Clock, lock},
 };
 
 /// A session, and what decides whether its replies count.
 pub(in crate::node) struct Primary {
     pub(in crate::node) session: Session,
+    /// What the protocol is told of the server's age. It takes the node's earlier servers into
+    /// account, whereas the session has what the server says of itself.
+    pub(in crate::node) incarnation: Incarnation,
     pub(super) kind: Kind,
     pub(super) server: Server,
     pub(super) primary_lease: Arc<PrimaryLease>,
@@ -76,13 +82,14 @@ impl Primary {
         let primary_lease = Arc::new(PrimaryLease::new(clock));
         let lease_for_pushes = primary_lease.clone();
         let counts_push = move || lease_for_pushes.get().covers(clock.now());
-        let mut session = Session::open(endpoint, id, context, counts_push).await?;
+        let session = Session::open(endpoint, id, context, counts_push).await?;
 
         // The sentinels or shards may know another process at this address, which may go on
         // serving other clients.
         if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
             session.liveness.lose(SessionEnd::Moved);
-            known.remember_server(context.index, &session, clock.now());
+            let started = session.found.incarnation.latest_start;
+            known.remember_server(context.index, &session, started, clock.now());
             return Err(Down::AnotherProcess.into());
         }
 
@@ -92,24 +99,30 @@ impl Primary {
             started: session.found.incarnation.latest_start,
             serves_since: known.start_of(context.index, &session, clock.now()),
         };
-        session.found.incarnation.latest_start = server.serves_since;
+
+        // A server that has replaced another counts as if it had started only then (R5).
+        let mut incarnation = Incarnation {
+            latest_start: server.serves_since,
+            ..session.found.incarnation
+        };
         let evidence = Evidence {
             is_supplied: session.connection.is_supplied(),
             is_in_group: discovery.is_group() || known.had_terms(context.index, &session),
             replication: session.found.replication.as_ref(),
             has_record: session.found.has_record,
-            incarnation: session.found.incarnation,
+            incarnation,
         };
         let kind = Kind::of(evidence, &context.settings, clock.now())?;
         if kind.has_terms() {
             known.remember_terms(context.index, &session);
             // Another server of the group may be older, so this is never a new deployment (R5).
-            session.found.incarnation.earliest_start = Time::ORIGIN;
+            incarnation.earliest_start = Time::ORIGIN;
         }
 
         primary_lease.start(kind, server.timing.primary_lease, asked_at);
         Ok(Self {
             session,
+            incarnation,
             kind,
             server,
             primary_lease,
@@ -121,6 +134,17 @@ impl Primary {
             replicated_until: watch::Sender::new(Time::ORIGIN),
             checked_at: Mutex::new(began_at),
         })
+    }
+
+    /// The connection as the protocol sees it.
+    pub(in crate::node) fn info(&self, takeover: Option<Takeover>) -> SessionInfo {
+        SessionInfo {
+            id: self.session.id,
+            incarnation: self.incarnation,
+            clock: self.session.node_clock(),
+            pushes: self.session.found.listens,
+            takeover,
+        }
     }
 
     /// Lets the client check in, because the server has all its valid votes and its places.

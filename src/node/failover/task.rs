@@ -93,7 +93,7 @@ impl Task<'_> {
             takeover: takeover_on_joining(&reading, &self.primary.server),
             recovery: reading.recovery(),
             joined: reading.heard_at,
-            id: reading.record.id.unwrap_or_default(),
+            id: reading.record.id,
             ..TermState::default()
         })
     }
@@ -375,7 +375,7 @@ impl Task<'_> {
         loop {
             match self.inspect().await {
                 // No pause runs until a client begins the term.
-                Ok(term) if term.id.is_empty() => report(TermState::default()),
+                Ok(term) if term.id.is_none() => report(TermState::default()),
                 Ok(term) => report(term),
                 Err(cause) if cause.is_deposed() => return SessionEnd::Deposed,
                 Err(_) => self.primary.session.liveness.wants_heartbeat.notify_one(),

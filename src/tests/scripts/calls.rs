@@ -115,10 +115,10 @@ fn a_report_has_the_first_thousand_waiters() {
     subject.play("keys =>\n enqueue a => voted\n enqueue b*1001 => 1000 ahead for 10");
     let report = subject.inspect(&lock);
     assert_eq!((report.waiting, report.queue.len()), (1001, 1000));
-    let (last, ticket, left) = &report.queue[999];
-    assert_eq!(last, &**id("b0999").text());
-    assert!(report.queue[998].1 < *ticket);
-    assert!((4..=5).contains(&(left.as_secs() / 60)));
+    let last = &report.queue[999];
+    assert_eq!(last.id, **id("b0999").text());
+    assert!(report.queue[998].ticket < last.ticket);
+    assert!((4..=5).contains(&(last.remaining.as_secs() / 60)));
 }
 
 /// A longer reply would end the connection, and with it the calls of other requests.
@@ -129,8 +129,8 @@ fn a_foreign_value_is_cut_short() {
         .server
         .command(&["SET", "r", &"x".repeat(2 << 20), "PX", "600000"]);
     subject.play(&format!("try a => refused for 10 [{}]", "x".repeat(64)));
-    let (value, left) = subject.inspect(&lock).owner.expect("held");
-    assert!(value == "x".repeat(1024) && left > Duration::from_secs(500));
+    let vote = subject.inspect(&lock).owner.expect("held");
+    assert!(vote.id == "x".repeat(1024) && vote.remaining > Duration::from_secs(500));
     subject.server.command(&["PERSIST", "r"]);
     assert_eq!(
         codec::report(&subject.call(&Invocation::inspect(&lock)).1),

@@ -246,8 +246,9 @@ impl Subject {
             &id(if self.is_semaphore { "a:1/1" } else { "a" }),
             "r",
         ));
-        let vote = |(id, left): &(String, Duration)| {
-            format!("{}:{}", show_id(id), minutes(left.as_millis() as i64))
+        let vote = |vote: &codec::ReportedVote| {
+            let minutes = minutes(vote.remaining.as_millis() as i64);
+            format!("{}:{minutes}", show_id(&vote.id))
         };
         let votes = show_names(
             report
@@ -257,7 +258,13 @@ impl Subject {
                 .map(vote)
                 .collect(),
         );
-        let line = show_names(report.queue.iter().map(|(id, ..)| show_id(id)).collect());
+        let line = show_names(
+            report
+                .queue
+                .iter()
+                .map(|place| show_id(&place.id))
+                .collect(),
+        );
         format!("{votes} | {line}").trim().to_owned()
     }
 }

@@ -108,8 +108,8 @@ impl Checker<'_> {
             keys.extend(of(self.nodes, "any-name"));
         }
 
-        if let Some((term_record, _)) = &self.server.terms {
-            keys.extend_from_slice(term_record);
+        if let Some(terms) = &self.server.terms {
+            keys.extend_from_slice(&terms.record_keys);
         }
         if self.shares_counter {
             keys.push(self.server.shared_counter.clone());

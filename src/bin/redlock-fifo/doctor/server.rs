@@ -370,12 +370,12 @@ async fn check_dead_members(
     connection: &mut MultiplexedConnection,
     report: &mut Report,
 ) -> RedisResult<()> {
-    let Some((term_record, _primary_lease)) = &server.terms else {
+    let Some(terms) = &server.terms else {
         return Ok(());
     };
 
     // The record's second key has the time at which each member's entry ends, in milliseconds.
-    let [_, ends_key, ..] = term_record;
+    let [_, ends_key, ..] = &terms.record_keys;
     let (now_seconds, _micros): (u64, u64) = cmd("TIME").query_async(connection).await?;
     let mut unexpired = cmd("ZRANGEBYSCORE");
     unexpired.arg(format!("{}{ends_key}", server.tag));
@@ -574,12 +574,12 @@ impl Examined {
     /// The full pause after a failover, which is the takeover delay and the grace. `None` if no
     /// replica can take over.
     fn failover_pause(&self, settings: &ClientSettings) -> Option<Duration> {
-        let (_term_record, primary_lease) = self.server.terms.as_ref()?;
+        let terms = self.server.terms.as_ref()?;
         if self.server.replicas.is_empty() {
             return None;
         }
 
-        let mut takeover_delay = *primary_lease;
+        let mut takeover_delay = terms.primary_lease;
         if self.server.has_lag {
             takeover_delay += settings.address_lag;
         }
