@@ -143,7 +143,7 @@ fn check_name(name: &str) -> Result<(), &'static str> {
 
 /// The key of the counter that all names share on a single node.
 pub(crate) fn shared_counter(prefix: &str) -> String {
-    format!("{prefix}{COUNTER}")
+    [prefix, COUNTER].concat()
 }
 
 /// The keys of a replicated server's term record; see `term.lua`.

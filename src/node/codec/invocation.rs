@@ -69,7 +69,7 @@ impl Invocation {
         call.words.arg(deadline).arg(counters.name());
 
         // All commands use this one buffer, which saves an allocation for each.
-        let mut numbers = String::new();
+        let mut numbers = String::with_capacity(2 * BYTES_PER_WORD);
         for command in commands {
             let id: &str = command.id.text();
             write_numbers(command, &mut numbers);
@@ -223,11 +223,14 @@ fn keys_in_cluster(keys: &[&[u8]], tag: &str) -> Vec<Vec<u8>> {
 
 /// The words of a command.
 pub(crate) fn words(cmd: &Cmd) -> Vec<&[u8]> {
-    let words = cmd.args_iter().filter_map(|arg| match arg {
-        Arg::Simple(word) => Some(word),
-        _ => None,
-    });
-    words.collect()
+    let args = cmd.args_iter();
+    let mut words = Vec::with_capacity(args.len());
+    for arg in args {
+        if let Arg::Simple(word) = arg {
+            words.push(word);
+        }
+    }
+    words
 }
 
 /// The command's name in `batch.lua`. The commands that the fast path in `free.lua` may finish have
