@@ -198,11 +198,12 @@ fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Completed> {
     );
     let call = table.nodes[batch.node].call(batch.session_id, invocation, batch.deadline);
 
-    // If Tokio's cooperative budget ran out between two calls, a new request could overtake a
-    // release.
     let complete = |answers: Result<Vec<_>, Cause>| Completed {
         batch,
         outcome: answers.map(|answers| codec::replies(&answers)),
     };
+
+    // If Tokio's cooperative budget ran out between two calls, a new request could overtake a
+    // release.
     unconstrained(call).map(complete).boxed()
 }

@@ -6,7 +6,6 @@
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use futures::future::BoxFuture;
 use redis::Value;
 use tokio::{
     sync::watch,
@@ -36,10 +35,6 @@ use crate::{
     runtime::{Owned, Rng, spawn},
     telemetry::{self, Connected},
 };
-
-/// A call in flight, which yields one reply for each command. A dropped call sends nothing more,
-/// but commands that were sent may still run.
-pub(crate) type PendingCall = BoxFuture<'static, Result<Vec<Value>, Cause>>;
 
 /// One server, or the primary of a replicated group. Dropping it ends its supervisor.
 pub(crate) struct Node {
@@ -216,22 +211,23 @@ impl Node {
     }
 
     /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when
-    /// it is first polled, and fails with [`Cause::TimedOut`] at `deadline`.
+    /// it is first polled, and fails with [`Cause::TimedOut`] at `deadline`. It yields one reply for
+    /// each command. A dropped call sends nothing more, but commands that were sent may still run.
     pub(crate) fn call(
         &self,
         session_id: u64,
         invocation: Invocation,
         deadline: Time,
-    ) -> PendingCall {
+    ) -> impl Future<Output = Result<Vec<Value>, Cause>> + Send + use<> {
         let primary = self.primary();
 
-        Box::pin(async move {
+        async move {
             let primary = primary?;
             if primary.session.id != session_id {
                 return Err(Cause::Broken);
             }
             primary.call(&invocation, deadline).await
-        })
+        }
     }
 }
 

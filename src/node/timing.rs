@@ -1,6 +1,6 @@
 //! The durations of the connection layer, and its timeout.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::Pin, time::Duration};
 
 use tokio::time::timeout;
 
@@ -53,7 +53,8 @@ const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 /// A replica acknowledges once a second. After this long without that, it may have been promoted.
 pub(crate) const SILENT_REPLICA: Duration = Duration::from_secs(3);
 
-/// Awaits `call`, and fails with [`Cause::TimedOut`] at `deadline`.
+/// Awaits `call`, and fails with [`Cause::TimedOut`] at `deadline`. The call is passed by reference,
+/// because an async function would have room for two copies of it.
 ///
 /// If this process stalls past the deadline, the reply may have arrived but still be unread. The
 /// call then gets a little more time, so that a stall does not fail requests that the nodes have
@@ -61,9 +62,8 @@ pub(crate) const SILENT_REPLICA: Duration = Duration::from_secs(3);
 pub(super) async fn timeout_at<T>(
     clock: Clock,
     mut deadline: Time,
-    call: impl Future<Output = Result<T, Cause>>,
+    mut call: Pin<&mut impl Future<Output = Result<T, Cause>>>,
 ) -> Result<T, Cause> {
-    let mut call = pin!(call);
     let mut catch_up_left = MAX_CATCH_UP;
 
     loop {

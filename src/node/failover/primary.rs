@@ -1,8 +1,11 @@
 //! A session whose replies count only while its server is known to be the node's primary.
 
-use std::sync::{
-    Arc, Mutex, OnceLock,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    pin::pin,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use futures::{FutureExt, future::join};
@@ -201,7 +204,8 @@ impl Primary {
             self.primary_lease.need();
         }
 
-        let reply = timeout_at(self.clock, deadline, self.invoke(invocation, sent_at)).await;
+        let call = pin!(self.invoke(invocation, sent_at));
+        let reply = timeout_at(self.clock, deadline, call).await;
         let received_at = self.clock.now();
         let replies = self
             .session
@@ -242,7 +246,7 @@ impl Primary {
     /// run on a server that may have been replaced, and a later look-up would show that it was not.
     async fn await_confirmation(&self, received_at: Time, deadline: Time) -> Result<(), Cause> {
         let covered = self.primary_lease.until(|lease| lease.covers(received_at));
-        let outcome = timeout_at(self.clock, deadline, covered.map(Ok)).await;
+        let outcome = timeout_at(self.clock, deadline, pin!(covered.map(Ok))).await;
         outcome.map_err(|_| self.primary_lease.error())
     }
 

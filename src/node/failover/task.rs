@@ -3,7 +3,7 @@
 //! This module sends what [`Member`] asks for, and passes the replies on to it and to the primary
 //! lease.
 
-use std::{convert::Infallible, future::pending, time::Duration};
+use std::{convert::Infallible, future::pending, pin::pin, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use redis::cmd;
@@ -480,7 +480,7 @@ impl Task<'_> {
         let deadline = clock
             .now()
             .plus(self.context.settings.timing.node_timeout * 2);
-        timeout_at(clock, deadline, call).await
+        timeout_at(clock, deadline, pin!(call)).await
     }
 }
 

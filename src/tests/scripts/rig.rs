@@ -10,7 +10,6 @@ use crate::{
     node::{
         Context, Inbox, KnownServers, Node,
         codec::{self, Invocation},
-        supervisor::PendingCall,
         url::{Address, Target},
     },
     proto::{
@@ -103,7 +102,13 @@ impl Rig {
     }
 
     /// Sends a command of `request` for the lock `name` over the current connection.
-    pub(super) fn call(&self, op: Op, request: &str, name: &str, timeout: Duration) -> PendingCall {
+    pub(super) fn call(
+        &self,
+        op: Op,
+        request: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Vec<redis::Value>, Cause>> + use<> {
         let (id, now, session) = (id(request), self.context.clock.now(), self.session().ok());
         let millis = session.map_or(0, |session| session.clock.at(now, 0.0) / 1000);
         let (resource, ttl, expiry) = (resource_of(&id, name), id.period(), (millis + 600_000) | 1);
