@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use tracing::{Instrument, Span, debug, debug_span, field::Empty, warn};
 
 use super::{
@@ -49,13 +50,22 @@ impl CallSpan {
     }
 
     /// Runs the call. `token_of` extracts the fencing token from the result.
-    pub(crate) async fn run<T>(
+    pub(crate) fn run<T>(
         self,
         call: impl Future<Output = Result<T, Error>>,
         token_of: impl Fn(&T) -> Option<u64>,
-    ) -> Result<T, Error> {
-        let outcome = call.instrument(self.span.clone()).await;
+    ) -> impl Future<Output = Result<T, Error>> {
+        // An async function would have room for two copies of the call, which is large.
+        let call = call.instrument(self.span.clone());
+        call.then(|outcome| self.report(outcome, token_of))
+    }
 
+    /// Records the outcome of the call, and passes it on.
+    async fn report<T>(
+        self,
+        outcome: Result<T, Error>,
+        token_of: impl Fn(&T) -> Option<u64>,
+    ) -> Result<T, Error> {
         match &outcome {
             Ok(value) => {
                 self.span.record("fencing_token", token_of(value));
