@@ -23,7 +23,7 @@ pub(super) struct Batch {
     pub(super) deadline: Time,
     /// When the node stops accepting the call (R1).
     pub(super) node_deadline: ServerTime,
-    pub(super) commands: SmallVec<[Command; 1]>,
+    pub(super) commands: Vec<Command>,
     /// The key of each command's request.
     pub(super) keys: SmallVec<[Key; 1]>,
 }
@@ -39,7 +39,7 @@ impl Batch {
         let pairs = self.keys.iter().zip(&self.commands);
         pairs.map(|(key, command)| Self {
             keys: smallvec![*key],
-            commands: smallvec![command.clone()],
+            commands: vec![command.clone()],
             ..*self
         })
     }

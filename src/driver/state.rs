@@ -518,7 +518,7 @@ impl State {
             session_id: session.id,
             deadline,
             node_deadline: session.time_at(cx.now, cx.timing).plus(command.timeout),
-            commands: SmallVec::new(),
+            commands: Vec::new(),
             keys: SmallVec::new(),
         };
         batch.push(key, command);

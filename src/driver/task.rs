@@ -137,7 +137,10 @@ async fn serve(table: &Table, pushes: &mut mpsc::Receiver<Pushed>, is_done: impl
         };
 
         table.wake(pushed.drain(..));
-        deliver_completed(table, completed, &mut calls);
+        if let Some(call) = completed {
+            deliver(table, call, &calls);
+        }
+        deliver_completed(table, &mut calls);
 
         // Under load, let the connections' tasks run, and let other callers add to the next batch.
         // Yield before the next calls are made, because their deadlines run from then on.
@@ -154,13 +157,10 @@ async fn serve(table: &Table, pushes: &mut mpsc::Receiver<Pushed>, is_done: impl
     }
 }
 
-/// Delivers the call `first`, and the others that have completed by now.
-fn deliver_completed(table: &Table, mut first: Option<Completed>, calls: &mut Calls) {
+/// Delivers the calls that have completed by now.
+fn deliver_completed(table: &Table, calls: &mut Calls) {
     for _ in 0..PER_TURN {
-        let next = first
-            .take()
-            .or_else(|| calls.next().now_or_never().flatten());
-        let Some(call) = next else {
+        let Some(Some(call)) = calls.next().now_or_never() else {
             return;
         };
         deliver(table, call, calls);
