@@ -57,8 +57,12 @@ impl Clock {
     pub(crate) async fn sleep_until(&self, deadline: Time) {
         // The timer and this clock may differ slightly, and a caller must not wake before its
         // deadline.
-        while self.now() < deadline {
-            sleep(deadline.since(self.now())).await;
+        loop {
+            let time_left = deadline.since(self.now());
+            if time_left.is_zero() {
+                return;
+            }
+            sleep(time_left).await;
         }
     }
 

@@ -63,6 +63,24 @@ pub(super) struct Effects {
     pub(super) wakes_client: bool,
 }
 
+impl Effects {
+    pub(super) fn is_empty(&self) -> bool {
+        let Self {
+            signals,
+            events,
+            gauges,
+            clocks_ahead,
+            wakes_driver,
+            wakes_client,
+        } = self;
+
+        let wakes = *wakes_driver || *wakes_client || !signals.is_empty();
+        let reports =
+            !events.is_empty() || *gauges != Gauges::default() || !clocks_ahead.is_empty();
+        !wakes && !reports
+    }
+}
+
 impl Row {
     pub(super) fn new(request: Request, slot: Slot, owner: Owner) -> Self {
         Self {

@@ -156,9 +156,12 @@ impl State {
         }
     }
 
-    /// Takes the work that has to be done once the table is unlocked.
-    pub(super) fn take_effects(&mut self) -> Effects {
-        std::mem::take(&mut self.effects)
+    /// Takes the work that has to be done once the table is unlocked, if there is any.
+    pub(super) fn take_effects(&mut self) -> Option<Effects> {
+        if self.effects.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.effects))
     }
 
     pub(super) fn cx(&self) -> Cx<'_> {
@@ -529,10 +532,9 @@ impl State {
 
     /// Applies what the supervisors of the `nodes` have reported, if anything.
     pub(super) fn apply_reports(&mut self, inbox: &Inbox, nodes: &[Node]) {
-        let reports = inbox.take_reports();
-        if reports.is_empty() {
+        let Some(reports) = inbox.take_reports() else {
             return;
-        }
+        };
         let reporters: PerNode<NodeIndex> = reports.keys().copied().collect();
 
         // Most reports bring nothing but a reading of a clock.

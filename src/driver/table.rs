@@ -88,7 +88,9 @@ impl Table {
         let now = state.now();
         drop(state);
 
-        self.carry_out(effects, now);
+        if let Some(effects) = effects {
+            self.carry_out(effects, now);
+        }
         output
     }
 

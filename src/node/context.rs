@@ -106,7 +106,12 @@ impl Inbox {
         self.notify.notify_one();
     }
 
-    pub(crate) fn take_reports(&self) -> BTreeMap<NodeIndex, Status> {
-        std::mem::take(&mut lock(&self.reports))
+    /// Takes the reports, if there are any.
+    pub(crate) fn take_reports(&self) -> Option<BTreeMap<NodeIndex, Status>> {
+        let mut reports = lock(&self.reports);
+        if reports.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(&mut reports))
     }
 }

@@ -27,7 +27,7 @@ const DELETED: &str = "another holder may have entered. Look for a restart in th
 
 /// Changes to the gauges, for each of the [`MODES`]. Several clients share each gauge, so these are
 /// differences instead of totals.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gauges {
     waiters: [i32; MODES.len()],
     on_bare_quorum: [i32; MODES.len()],
