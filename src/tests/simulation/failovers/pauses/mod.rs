@@ -142,7 +142,6 @@ impl Scene<'_> {
         let kind = self.stage.draw_failover();
         let lag = self.stage.rng.pick(&[0, 300, 2000]);
         let lags = [lag; CLIENTS];
-        self.monitor().note_failover();
         self.excuse(lag);
 
         let all_clients_stay = kind == Failover::SlotMove || self.stage.rng.is(60);
@@ -168,7 +167,6 @@ impl Scene<'_> {
         }
         pass(absence).await;
 
-        self.monitor().note_failover();
         self.excuse(0);
         self.stage.fail_over(Failover::Crash, &[0; CLIENTS]);
 

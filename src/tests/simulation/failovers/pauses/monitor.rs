@@ -31,6 +31,8 @@ pub(super) struct Monitor {
     last_hindrance: Ms,
     /// When each queue last served a request.
     last_grants: BTreeMap<Queue, Ms>,
+    /// The true primaries at the last check, and how often they have changed.
+    primaries: Vec<ServerId>,
     failovers: usize,
     /// The ids of the terms so far, by the key of their record.
     terms: BTreeMap<String, BTreeSet<String>>,
@@ -51,11 +53,6 @@ impl Monitor {
 
     pub(super) fn note_departure(&mut self, client: usize) {
         self.members.remove(&client);
-    }
-
-    /// Allows for one more term.
-    pub(super) fn note_failover(&mut self) {
-        self.failovers += 1;
     }
 
     /// Notes that the network will not lead to the primary before `end`.
@@ -109,6 +106,11 @@ impl Monitor {
 
     /// L10: reports a term record that has had more terms than the failovers explain.
     pub(super) fn check_terms(&mut self, world: &mut World, primaries: &[ServerId]) {
+        if !self.primaries.is_empty() && self.primaries != primaries {
+            self.failovers += 1;
+        }
+        self.primaries = primaries.to_vec();
+
         for &primary in primaries {
             self.collect_terms(&world.network.state().fleet, primary);
         }
