@@ -29,6 +29,8 @@ use crate::{
 pub(super) const PRIMARY_RESTARTS: &str = "a primary restarts";
 pub(super) const OTHER_RESTARTS: &str = "a replica or a sentinel restarts";
 pub(super) const STRANDED: &str = "failover: sentinels are cut off with the primary, and reset";
+pub(super) const STRANDED_IN_CLUSTER: &str =
+    "failover: a shard's address leads to a member that is cut off with the primary";
 pub(super) const FAILBACK: &str = "failback";
 pub(super) const PROXY_SWITCHES: &str = "a proxy moves a connection";
 
@@ -463,6 +465,52 @@ impl Group {
         for &sentinel in majority {
             tell(world, sentinel, 0, &self.shard(0));
         }
+    }
+
+    /// Cuts a client off with the primary of a busy shard, and with a replica of the next shard.
+    /// The rest of the cluster promotes a successor.
+    ///
+    /// For that client, the address of the next shard's primary now leads to one of the two
+    /// servers that it still reaches, as when a pod's IP address is reused. The client must not
+    /// count that server as a second shard.
+    pub(super) fn strand_in_cluster(&self, world: &mut World, client: usize, lasts: Ms) {
+        let shard = self.busy_shard(world);
+        let next_shard = (shard + 1) % self.primaries().len();
+        let minority = [self.shard(shard).primary, self.members(next_shard)[1]];
+        let heir = world.rng.pick(&minority);
+        world.fault(
+            STRANDED_IN_CLUSTER,
+            format!("client {client}, servers {minority:?}, heir {heir}"),
+        );
+
+        // The reset makes the client dial the address again.
+        let next_primary = self.shard(next_shard).primary;
+        world.reset(client, next_primary);
+        world.network.change(|state| {
+            let names = &mut state.hosts[client].names;
+            names.insert(host_name(next_primary), [heir].into());
+        });
+
+        let successor = self.members(shard)[1];
+        let network = &world.network;
+        network.change(|state| self.truth().deployment.promote(state, shard, successor));
+
+        for server in all_servers(world).filter(|server| !minority.contains(server)) {
+            faults::cut(world, client, server, Blocks::Both, lasts);
+            tell(world, server, shard, &self.shard(shard));
+        }
+
+        // When the cut heals, the address and the two servers are put right.
+        let group = self.clone();
+        world.after(lasts, move |world| {
+            world.network.state().hosts[client]
+                .names
+                .remove(&host_name(next_primary));
+            for server in minority {
+                world.reset(client, server);
+                group.follow_primary(world, server);
+            }
+        });
     }
 
     /// Restarts a sentinel from its original file, which names the first primary and no peers. It

@@ -49,6 +49,7 @@ pub(super) const EXPECTED: &[&str] = &[
     Failover::SlotMove.label(),
     Failover::Restart.label(),
     group::STRANDED,
+    group::STRANDED_IN_CLUSTER,
     group::PRIMARY_RESTARTS,
     group::OTHER_RESTARTS,
     group::FAILBACK,

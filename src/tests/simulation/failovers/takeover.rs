@@ -8,6 +8,7 @@ use super::{
     setup::CLIENTS,
     stage::{Stage, pass},
 };
+use crate::testing::Topology;
 
 const HOLDER: usize = 0;
 
@@ -25,12 +26,16 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     pass(stage.rng.between(1500, 4000)).await;
     assert!(stage.latest_call_was_granted());
 
-    if stage.setup.has_sentinels() && stage.rng.is(50) {
-        stage
-            .sim
-            .with(|world| stage.group.strand(world, HOLDER, 60_000));
-    } else {
-        leave_holder_behind(stage);
+    let sim = stage.sim.clone();
+    let group = stage.group.clone();
+    match stage.setup.topology {
+        Some(Topology::Sentinel) if stage.rng.is(50) => {
+            sim.with(|world| group.strand(world, HOLDER, 60_000));
+        }
+        Some(Topology::Cluster) if stage.rng.is(50) => {
+            sim.with(|world| group.strand_in_cluster(world, HOLDER, 60_000));
+        }
+        _ => leave_holder_behind(stage),
     }
 
     for rival in HOLDER + 1..CLIENTS {
