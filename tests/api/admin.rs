@@ -94,7 +94,8 @@ async fn next(holders: &mut Holders) -> Vec<RequestInfo> {
 #[tokio::test(start_paused = true)]
 async fn a_watch_reports_each_change_and_outlasts_an_outage() {
     let cluster = MemoryDeployment::new(3);
-    let (redlock, follower) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let follower = client(&cluster).await;
     let mut leaders = follower.admin().watch("r");
     assert_eq!(next(&mut leaders).await, []);
     let first = redlock.lock("r", TTL).label("first").await.unwrap();
@@ -108,13 +109,17 @@ async fn a_watch_reports_each_change_and_outlasts_an_outage() {
     let _second = second.await.unwrap().unwrap();
     assert_eq!(labels(&next(&mut leaders).await), ["second"]);
 
-    cluster.servers().for_each(|node| node.pause());
+    for node in cluster.servers() {
+        node.pause();
+    }
     assert!(leaders.next().await.unwrap().unwrap_err().is_retryable());
     assert!(
         timeout(secs(2), leaders.next()).await.is_err(),
         "one error for an outage"
     );
-    cluster.servers().for_each(|node| node.resume());
+    for node in cluster.servers() {
+        node.resume();
+    }
     assert_eq!(labels(&next(&mut leaders).await), ["second"]);
 
     follower.shutdown(TTL).await.unwrap();
@@ -131,20 +136,22 @@ async fn a_watch_of_a_bad_name_ends_with_its_error() {
 async fn revoke_reports_success_only_if_the_lease_is_over() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
-    let (admin, guard) = (redlock.admin(), redlock.lock("r", TTL).await.unwrap());
+    let admin = redlock.admin();
+    let guard = redlock.lock("r", TTL).await.unwrap();
     sleep(secs(1)).await;
     let id = admin.inspect("r").await.unwrap().holders()[0]
         .id()
         .to_owned();
     assert_eq!(admin.revoke("r", "another", Handoff::Now).await, Ok(false));
 
-    cluster.servers().for_each(|node| node.refuse_writes(true));
+    for node in cluster.servers() {
+        node.refuse_writes(true);
+    }
     let unknown = admin.revoke("r", &id, Handoff::Now).await.unwrap_err();
     assert!(matches!(unknown.kind(), ErrorKind::NoQuorum { .. }));
-    cluster
-        .servers()
-        .skip(1)
-        .for_each(|node| node.refuse_writes(false));
+    for node in cluster.servers().skip(1) {
+        node.refuse_writes(false);
+    }
     guard.verify().await.unwrap();
 
     assert_eq!(admin.revoke("r", &id, Handoff::Now).await, Ok(true));

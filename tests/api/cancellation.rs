@@ -44,8 +44,16 @@ impl NodeFault {
             Self::OneRefuses => cluster.server(1).stop(),
             Self::OneIsSlow => cluster.server(1).set_latency(slow),
             Self::OneHangs => cluster.server(1).pause(),
-            Self::AllAreSlow => cluster.servers().for_each(|node| node.set_latency(slow)),
-            Self::AllHang => cluster.servers().for_each(|node| node.pause()),
+            Self::AllAreSlow => {
+                for node in cluster.servers() {
+                    node.set_latency(slow);
+                }
+            }
+            Self::AllHang => {
+                for node in cluster.servers() {
+                    node.pause();
+                }
+            }
         }
     }
 
@@ -86,8 +94,9 @@ struct Scene {
 impl Scene {
     async fn new() -> Self {
         let cluster = MemoryDeployment::new(3);
-        let client = async || FifoRedlock::builder().memory(&cluster).connect().await;
-        let (client, next) = (client().await, client().await);
+        let connect = async || FifoRedlock::builder().memory(&cluster).connect().await;
+        let client = connect().await;
+        let next = connect().await;
         Self {
             client: client.expect("memory nodes"),
             next: next.expect("memory nodes"),
@@ -368,7 +377,8 @@ async fn lock_all_while_one_after_the_other_is_released() {
 async fn acquire_of_a_semaphore() {
     for held in [0, 2] {
         let prepare = async |scene: &Scene| {
-            let (vendor, mut permits) = (scene.next.semaphore("r", 2), Vec::new());
+            let vendor = scene.next.semaphore("r", 2);
+            let mut permits = Vec::new();
             while permits.len() < held {
                 permits.push(vendor.acquire(TTL).await.expect("it is free"));
             }
@@ -461,7 +471,9 @@ async fn shutdown_called_again_waits_for_the_same_work() {
     for polls in 1..=3 {
         let scene = Scene::new().await;
         drop(hold(&scene).await);
-        scene.cluster.servers().for_each(|node| node.pause());
+        for node in scene.cluster.servers() {
+            node.pause();
+        }
         assert!(
             poll_and_drop(polls, scene.client.shutdown(TIMEOUT))
                 .await
@@ -512,10 +524,8 @@ async fn aborted_tasks_leave_the_queue_and_release() {
 #[tokio::test(start_paused = true)]
 async fn children_learn_that_the_guard_is_gone() {
     let scene = Scene::new().await;
-    let (dropped, released) = (
-        hold(&scene).await,
-        scene.client.lock("s", TTL).await.unwrap(),
-    );
+    let dropped = hold(&scene).await;
+    let released = scene.client.lock("s", TTL).await.unwrap();
     let watchers = [tokio::spawn(dropped.lost()), tokio::spawn(released.lost())];
     let before = dropped.lost();
     settle().await;

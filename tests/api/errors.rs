@@ -97,7 +97,8 @@ async fn missing_nodes_are_named() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_is_shut_down_says_so() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let client = with_defaults(&cluster).await;
+    let other = with_defaults(&cluster).await;
     let guard = other.lock("shorts", TTL).await.unwrap();
     let mine = client.lock("trousers", TTL).await.unwrap();
     let mut ticket = client.lock("shorts", TTL).enqueue().await.unwrap();
@@ -161,7 +162,8 @@ async fn finished_work_is_not_thrown_away_for_an_unconfirmed_release() {
 #[tokio::test(start_paused = true)]
 async fn a_held_lock_excludes_and_the_second_caller_learns_why() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let client = with_defaults(&cluster).await;
+    let other = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).await.unwrap();
     let refused = other.lock("shorts", TTL).wait_timeout(secs(2)).await;
     match *refused.unwrap_err().kind() {

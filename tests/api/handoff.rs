@@ -20,7 +20,8 @@ const QUICK: Duration = millis(2);
 async fn a_handoff_is_one_call_per_node_with_no_extension_after_it() {
     for latencies in [[0, 0, 0], [2, 2, 2], [2, 4, 6]] {
         let cluster = nodes(&latencies);
-        let (one, two) = (client(&cluster).await, client(&cluster).await);
+        let one = client(&cluster).await;
+        let two = client(&cluster).await;
         let held = one.lock("r", TTL).await.unwrap();
         let next = tokio::spawn(two.lock("r", TTL));
         sleep(millis(110)).await;
@@ -70,7 +71,8 @@ async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Du
         let builder = builder.fifo_retry_delay(TTL).fifo_ephemeral_ttl(TTL);
         builder.connect().await.expect("memory nodes")
     };
-    let (holder, waiter) = (client().await, client().await);
+    let holder = client().await;
+    let waiter = client().await;
     let held = holder.lock("r", TTL * 10).await.expect("it is free");
     sleep(secs(1)).await;
     let start = Instant::now();
@@ -120,7 +122,8 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
     let ttl = secs(30);
     for waited in [10, 1600, 4900, 12_000].map(millis) {
         let cluster = nodes(&[2; 3]);
-        let (one, two) = (client(&cluster).await, client(&cluster).await);
+        let one = client(&cluster).await;
+        let two = client(&cluster).await;
         let held = one.lock("r", ttl).await.unwrap();
         tokio::spawn(async move {
             sleep(waited).await;
@@ -144,7 +147,8 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
 
 /// Hands `r` from one client to another, and returns the new guard.
 async fn handed_over(cluster: &MemoryDeployment, ttl: Duration) -> LockGuard {
-    let (one, two) = (client(cluster).await, client(cluster).await);
+    let one = client(cluster).await;
+    let two = client(cluster).await;
     let held = one.lock("r", ttl).await.unwrap();
     let mut next = two.lock("r", ttl).enqueue().await.unwrap();
     sleep(millis(500)).await;
@@ -228,7 +232,8 @@ async fn l3_a_handoff_does_not_chase_the_tickets_of_newcomers() {
     for every in [7, 20] {
         for phase in [0, 3] {
             let cluster = nodes(&latencies);
-            let (one, two) = (client(&cluster).await, client(&cluster).await);
+            let one = client(&cluster).await;
+            let two = client(&cluster).await;
             let guard = one.lock("r", TTL).await.unwrap();
             let next = tokio::spawn(two.lock("r", TTL).wait_forever());
             sleep(millis(1000)).await;

@@ -26,10 +26,14 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     let redlock = client(&cluster).await;
     assert_ready(&redlock, true).await;
     // The last look has prompted a heartbeat.
-    cluster.servers().for_each(|node| node.pause());
+    for node in cluster.servers() {
+        node.pause();
+    }
     sleep(secs(5)).await;
     assert_ready(&redlock, false).await;
-    cluster.servers().for_each(|node| node.resume());
+    for node in cluster.servers() {
+        node.resume();
+    }
     sleep(TTL).await;
     cluster.server(0).stop();
     assert_ready(&redlock, true).await;
@@ -65,7 +69,9 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
 #[tokio::test(start_paused = true)]
 async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
     let cluster = MemoryDeployment::new(3);
-    cluster.servers().for_each(|node| node.stop());
+    for node in cluster.servers() {
+        node.stop();
+    }
     let redlock = FifoRedlock::builder()
         .memory(&cluster)
         .connect_lazy()
@@ -88,12 +94,12 @@ async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
     );
     assert_eq!(began.elapsed(), secs(2));
 
-    let (lock, ticket) = (
-        tokio::spawn(redlock.lock("r", TTL)),
-        tokio::spawn(redlock.lock("q", TTL).enqueue()),
-    );
+    let lock = tokio::spawn(redlock.lock("r", TTL));
+    let ticket = tokio::spawn(redlock.lock("q", TTL).enqueue());
     sleep(secs(5)).await;
-    cluster.servers().for_each(|node| node.restart());
+    for node in cluster.servers() {
+        node.restart();
+    }
     drop((lock.await.unwrap().unwrap(), ticket.await.unwrap().unwrap()));
     assert_eq!(
         began.elapsed().as_secs(),
@@ -106,7 +112,9 @@ async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
 #[tokio::test(start_paused = true)]
 async fn connect_tries_until_its_limit() {
     let cluster = MemoryDeployment::new(3);
-    cluster.servers().for_each(|node| node.stop());
+    for node in cluster.servers() {
+        node.stop();
+    }
     let builder = FifoRedlock::builder()
         .memory(&cluster)
         .connect_timeout(secs(3));
@@ -117,7 +125,9 @@ async fn connect_tries_until_its_limit() {
 
     let start = async {
         sleep(secs(2)).await;
-        cluster.servers().for_each(|node| node.restart());
+        for node in cluster.servers() {
+            node.restart();
+        }
     };
     assert_ready(&tokio::join!(builder.connect(), start).0.unwrap(), true).await;
 }

@@ -3,11 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use redlock_fifo::{
-    ErrorKind, FifoRedlock, LeaseLost,
-    admin::Handoff,
-    testing::{MemoryDeployment, MemoryServer},
-};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, admin::Handoff, testing::MemoryDeployment};
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::rig::{
@@ -60,7 +56,8 @@ async fn s1_a_lease_whose_quorum_is_gone_does_not_come_back() {
     // The replies arrive one by one, the first while the other nodes' votes still count.
     for lags in [[0, 0, 0], [0, 20, 40], [40, 0, 20], [20, 40, 0]] {
         let cluster = MemoryDeployment::new(3);
-        let (first, second) = (client(&cluster).await, client(&cluster).await);
+        let first = client(&cluster).await;
+        let second = client(&cluster).await;
         let guard = first.lock("r", TTL).await.unwrap();
         for (node, lag) in cluster.servers().zip(lags) {
             node.set_latency(millis(lag));
@@ -166,7 +163,9 @@ async fn s5_a_ttl_above_the_grace_is_stored_in_full_but_valid_for_one_grace_at_a
         }
         // A majority could restart while the holder is cut off, so the lease must end within a
         // grace.
-        cluster.servers().for_each(|node| node.stop());
+        for node in cluster.servers() {
+            node.stop();
+        }
         let cut_off = Instant::now();
         assert_eq!(guard.lost().await, LeaseLost::Expired);
         assert!(cut_off.elapsed() < GRACE, "{:?}", cut_off.elapsed());
@@ -175,7 +174,8 @@ async fn s5_a_ttl_above_the_grace_is_stored_in_full_but_valid_for_one_grace_at_a
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_is_not_renewed_lasts_one_ttl_also_above_the_grace() {
-    let (ttl, redlock) = (3 * GRACE, client(&nodes(&[2; 3])).await);
+    let ttl = 3 * GRACE;
+    let redlock = client(&nodes(&[2; 3])).await;
     let guard = redlock.lock("r", ttl).auto_extend(false).await.unwrap();
     let start = Instant::now();
     assert_eq!(guard.lost().await, LeaseLost::Expired);
@@ -289,7 +289,9 @@ async fn l6_a_no_quorum_error_never_reports_a_quorum_of_replies() {
         let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
         sleep(millis(50)).await;
         cluster.server(0).stop();
-        (1..=nodes / 2).for_each(|node| cluster.server(node).delete("r"));
+        for node in 1..=nodes / 2 {
+            cluster.server(node).delete("r");
+        }
         let asked = [guard.verify().await, guard.extend(TTL).await];
         for outcome in asked {
             match outcome.kind() {
@@ -309,16 +311,20 @@ async fn c3_a_release_that_arrives_after_the_lease_has_run_out_is_no_loss() {
         let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
         let lock = |name| redlock.lock(name, millis(ttl)).auto_extend(false);
-        let slow = |latency| move |node: MemoryServer| node.set_latency(millis(latency));
+        let set_latency = |latency| {
+            for node in cluster.servers() {
+                node.set_latency(millis(latency));
+            }
+        };
         let guard = lock("r").await.unwrap();
         sleep(guard.remaining() - millis(left)).await;
-        cluster.servers().for_each(slow(latency));
+        set_latency(latency);
         assert!(guard.is_held());
         assert_eq!(guard.release().await, Ok(()));
-        cluster.servers().for_each(slow(0));
+        set_latency(0);
         let value = lock("other").run(async |lease| {
             sleep(lease.remaining() - millis(left)).await;
-            cluster.servers().for_each(slow(latency));
+            set_latency(latency);
             7
         });
         assert_eq!(value.await, Ok(7), "ttl {ttl}, answers after {latency}");
@@ -393,7 +399,8 @@ async fn validity_is_the_ttl_less_the_drift_and_the_time_that_passed() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("pants", TTL).auto_extend(false).await.unwrap();
-    let (validity, drift) = (guard.remaining(), Duration::from_millis(102));
+    let validity = guard.remaining();
+    let drift = Duration::from_millis(102);
     assert!(validity <= TTL - drift, "{validity:?}");
     assert!(validity > TTL - Duration::from_secs(5), "{validity:?}");
     sleep(Duration::from_millis(20)).await;
@@ -413,7 +420,9 @@ async fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
     settle().await;
     // Let the minority's repair finish, so that it cannot restore a key deleted below.
     sleep(millis(500)).await;
-    (0..3).for_each(|node| cluster.server(node).delete("pants"));
+    for node in 0..3 {
+        cluster.server(node).delete("pants");
+    }
     assert!(matches!(
         guard.verify().await.kind(),
         Err(ErrorKind::Lost(_))

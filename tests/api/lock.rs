@@ -45,7 +45,8 @@ async fn l1_a_wait_timeout_of_zero_is_one_attempt() {
 async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_waited() {
     let limit = millis(150);
     let cluster = MemoryDeployment::new(3);
-    let (holder, redlock) = (client(&cluster).await, client(&cluster).await);
+    let holder = client(&cluster).await;
+    let redlock = client(&cluster).await;
     let _permits = holder
         .semaphore("s", 1000)
         .acquire_many(1000, TTL)
@@ -97,15 +98,23 @@ async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
             .memory(&cluster)
             .restart_grace(secs(2));
         let redlock = builder.connect().await.unwrap();
-        cluster
-            .servers()
-            .for_each(|node| if down { node.stop() } else { node.pause() });
+        for node in cluster.servers() {
+            if down {
+                node.stop()
+            } else {
+                node.pause()
+            };
+        }
         advance(secs(3)).await;
         let lock = tokio::spawn(redlock.lock("r", TTL).wait_timeout(TTL));
         sleep(secs(2)).await;
-        cluster
-            .servers()
-            .for_each(|node| if down { node.restart() } else { node.resume() });
+        for node in cluster.servers() {
+            if down {
+                node.restart()
+            } else {
+                node.resume()
+            };
+        }
         drop(lock.await.unwrap().expect("the nodes are back in time"));
     }
 }
@@ -147,7 +156,9 @@ async fn l3_split_votes_resolve_without_a_ttl() {
 async fn hung_nodes_cost_no_more_than_the_timeout() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
-    cluster.servers().for_each(|node| node.pause());
+    for node in cluster.servers() {
+        node.pause();
+    }
     let patience = millis(100);
     let start = Instant::now();
     let outcome = client.lock("r", TTL).wait_timeout(patience).await;
@@ -231,9 +242,9 @@ async fn a_timeout_below_the_round_trip_aborts_no_resent_call() {
     let client = builder.fifo_retry_delay(millis(10)).connect().await;
     let client = client.expect("memory nodes");
     sleep(10 * TTL).await;
-    cluster
-        .servers()
-        .for_each(|node| node.set_clock_forward(secs(2)));
+    for node in cluster.servers() {
+        node.set_clock_forward(secs(2));
+    }
     let guard = client.lock("r", TTL).await.expect("free");
     guard.release().await.unwrap();
 }
@@ -243,7 +254,9 @@ async fn l1_a_timeout_with_overdue_replies_reports_that_no_node_replied() {
     for patience in [501, 700, 2000] {
         let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
-        cluster.servers().for_each(|node| node.pause());
+        for node in cluster.servers() {
+            node.pause();
+        }
         for _ in 0..3 {
             let lock = redlock.lock("r", TTL).wait_timeout(millis(patience));
             match lock.await.kind() {
@@ -321,16 +334,15 @@ async fn l1_none_of_a_burst_on_free_locks_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let client = with_defaults(&cluster).await;
+    let other = with_defaults(&cluster).await;
     let brief = |name| {
         client
             .lock(name, Duration::from_millis(500))
             .auto_extend(false)
     };
-    let (released, dropped) = (
-        brief("shorts").await.unwrap(),
-        brief("trousers").await.unwrap(),
-    );
+    let released = brief("shorts").await.unwrap();
+    let dropped = brief("trousers").await.unwrap();
     let shorts = other.lock("shorts", TTL).await.unwrap();
     let trousers = other.lock("trousers", TTL).await.unwrap();
     // A node that has not voted yet gets another request in the background.
@@ -400,7 +412,9 @@ async fn unrelated_names_do_not_block_each_other() {
 async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
     let cluster = MemoryDeployment::new(100);
     let client = with_defaults(&cluster).await;
-    cluster.servers().take(49).for_each(|node| node.stop());
+    for node in cluster.servers().take(49) {
+        node.stop();
+    }
     client
         .lock("r", TTL)
         .await

@@ -18,9 +18,9 @@ async fn calls_for(count: usize) -> [u64; 2] {
     let names: Vec<_> = (0..count).map(|name| format!("r{name:03}")).collect();
     // Each name becomes free a little after the previous one, so no two are acquired together.
     for (name, place) in names.iter().zip(1..) {
-        cluster
-            .servers()
-            .for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
+        for node in cluster.servers() {
+            assert!(node.set_nx(name, "other", place * millis(50)));
+        }
     }
     let guard = redlock.lock_all(&names, TTL).await.unwrap();
     let waiting = cluster.server(0).call_count();
@@ -31,7 +31,8 @@ async fn calls_for(count: usize) -> [u64; 2] {
 
 #[tokio::test(start_paused = true)]
 async fn the_calls_grow_linearly_with_the_names() {
-    let (few, many) = (calls_for(10).await, calls_for(80).await);
+    let few = calls_for(10).await;
+    let many = calls_for(80).await;
     println!("calls waiting and holding: {few:?} for 10 names, {many:?} for 80");
     assert!(
         many[0] <= 10 * few[0] && many[1] <= 10 * few[1],
@@ -43,7 +44,8 @@ async fn the_calls_grow_linearly_with_the_names() {
 #[tokio::test(start_paused = true)]
 async fn f6_c4_a_caller_that_is_seldom_polled_keeps_its_place() {
     let cluster = nodes(&[1; 3]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let held = other.lock("a", TTL).await.unwrap();
     let mut all = redlock.lock_all(["a", "b"], TTL);
     assert!(timeout(millis(50), &mut all).await.is_err());
@@ -72,12 +74,15 @@ async fn nothing_is_sent_if_one_of_many_names_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
     let cluster = nodes(&[2; 3]);
-    let (redlock, other) = (with_defaults(&cluster).await, client(&cluster).await);
+    let redlock = with_defaults(&cluster).await;
+    let other = client(&cluster).await;
     let mut held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(redlock.lock_all(["a", "b"], millis(300)));
     for _ in 0..60 {
         sleep(millis(100)).await;
-        cluster.servers().for_each(|node| node.delete("a"));
+        for node in cluster.servers() {
+            node.delete("a");
+        }
         let mut next = other.lock("b", TTL).enqueue().await.unwrap();
         sleep(millis(200)).await;
         drop(held);
@@ -91,7 +96,8 @@ async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
 #[tokio::test(start_paused = true)]
 async fn a_try_ends_within_a_few_round_trips_if_a_later_name_is_held() {
     let redlock = client(&nodes(&[2; 3])).await;
-    let (_held, asked) = (redlock.lock("b", TTL).await.unwrap(), Instant::now());
+    let _held = redlock.lock("b", TTL).await.unwrap();
+    let asked = Instant::now();
     assert!(
         redlock
             .lock_all(["a", "b"], TTL)
@@ -107,7 +113,8 @@ async fn a_try_ends_within_a_few_round_trips_if_a_later_name_is_held() {
 #[tokio::test(start_paused = true)]
 async fn f6_a_call_keeps_its_leases_if_the_node_hangs_while_it_raises_its_token() {
     let cluster = nodes(&[10]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(redlock.lock_all(["a", "b"], TTL));
     sleep(secs(1)).await;
@@ -126,7 +133,8 @@ async fn f6_a_call_keeps_its_leases_if_the_node_hangs_while_it_raises_its_token(
 #[tokio::test(start_paused = true)]
 async fn many_names_take_a_few_round_trips_after_the_first_is_free() {
     let cluster = nodes(&[10]);
-    let (redlock, asked) = (client(&cluster).await, Instant::now());
+    let redlock = client(&cluster).await;
+    let asked = Instant::now();
     assert!(cluster.server(0).set_nx("r000", "other", millis(30)));
     let _all = redlock
         .lock_all((0..500).map(|name| format!("r{name:03}")), TTL)
@@ -172,7 +180,8 @@ async fn a_try_that_was_slow_does_not_keep_its_names_for_a_second_one() {
 #[tokio::test(start_paused = true)]
 async fn several_locks_are_acquired_and_released_together() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let client = with_defaults(&cluster).await;
+    let other = with_defaults(&cluster).await;
     let guard = client.lock_all(["b", "a", "b"], TTL).await.unwrap();
     assert_eq!(guard.name(), "a");
     let before = guard.fencing_token();
@@ -209,10 +218,8 @@ async fn several_locks_are_acquired_and_released_together() {
 #[tokio::test(start_paused = true)]
 async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_no_later_one() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (
-        crate::rig::client(&cluster).await,
-        crate::rig::client(&cluster).await,
-    );
+    let client = crate::rig::client(&cluster).await;
+    let other = crate::rig::client(&cluster).await;
     let held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(client.lock_all(["a", "b", "c"], TTL));
     settle().await;
@@ -233,7 +240,8 @@ async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_n
 async fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
     let cluster = MemoryDeployment::new(3);
     let client = crate::rig::client(&cluster).await;
-    let (ttl, held) = (TTL / 10, client.lock("b", TTL).await.unwrap());
+    let ttl = TTL / 10;
+    let held = client.lock("b", TTL).await.unwrap();
     let all = client.lock_all(["a", "b"], ttl).auto_extend(false);
     let release = async {
         settle().await;
@@ -249,7 +257,8 @@ async fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
 #[tokio::test(start_paused = true)]
 async fn c5_a_caller_that_gives_up_on_several_locks_leaves_none_behind() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let client = with_defaults(&cluster).await;
+    let other = with_defaults(&cluster).await;
     let held = other.lock("b", TTL).await.unwrap();
     let all = client
         .lock_all(["a", "b", "c"], TTL)

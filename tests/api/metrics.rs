@@ -116,10 +116,10 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
             _ => redlock.semaphore("a", 1).acquire(TTL),
         };
         let assert_one = |name: &str, other: &str| {
-            let sums = MODES.map(|it| ledger.sum(&format!("{name}{{mode={it}{other}}}")));
+            let sums = MODES.map(|label| ledger.sum(&format!("{name}{{mode={label}{other}}}")));
             assert_eq!(
                 sums,
-                MODES.map(|it| f64::from(it == mode)),
+                MODES.map(|label| f64::from(label == mode)),
                 "{name} of {mode}"
             );
         };
@@ -172,7 +172,10 @@ async fn counters_are_exported_as_zero_before_their_first_event() {
         let name = codes[0].strip_prefix("redlock_fifo_").unwrap();
         let others = match &codes[1..] {
             [] => vec![String::new()],
-            [label, values @ ..] => values.iter().map(|it| format!(",{label}={it}")).collect(),
+            [label, values @ ..] => values
+                .iter()
+                .map(|value| format!(",{label}={value}"))
+                .collect(),
         };
         for mode in MODES {
             for other in &others {
@@ -210,7 +213,7 @@ async fn alerts_and_dashboard_name_what_is_exported() {
     let rules = include_str!("../../examples/monitoring/alerts.yml");
     let dashboard = include_str!("../../examples/monitoring/dashboard.json");
     let named = |text: &'static str| {
-        let names = text.split(|it: char| !(it.is_alphanumeric() || it == '_'));
+        let names = text.split(|c: char| !(c.is_alphanumeric() || c == '_'));
         names
             .filter(|name| name.starts_with("redlock_fifo_"))
             .collect::<BTreeSet<_>>()
@@ -219,7 +222,7 @@ async fn alerts_and_dashboard_name_what_is_exported() {
     let starts = |name: &&str| {
         exported.lines().any(|line| {
             line.strip_prefix(*name)
-                .is_some_and(|it| it.starts_with(['{', ' ']))
+                .is_some_and(|rest| rest.starts_with(['{', ' ']))
         })
     };
     // Memory nodes have no connections and no replicas.
@@ -301,7 +304,8 @@ async fn split_votes_are_counted() {
     let _recorder = set_default_local_recorder(&recorded);
     let cluster = MemoryDeployment::new(2);
     let client = async || with_defaults(&cluster).await;
-    let (one, two) = (client().await, client().await);
+    let one = client().await;
+    let two = client().await;
     let slow = |place, millis| {
         cluster
             .server(place)

@@ -28,7 +28,8 @@ async fn l4_a_hung_or_dead_minority_costs_nothing() {
 #[tokio::test(start_paused = true)]
 async fn s4_a_request_to_a_hung_node_has_no_effect_when_the_node_wakes() {
     let cluster = MemoryDeployment::new(3);
-    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    let one = client(&cluster).await;
+    let two = client(&cluster).await;
     cluster.server(0).pause();
     let guard = one.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
@@ -111,7 +112,9 @@ async fn split_beside_a_node_that_hangs(differ: bool, hangs: bool) -> Duration {
     }
     first.recv().await.unwrap();
     one.abort();
-    others.iter().for_each(|(other, ())| other.abort());
+    for (other, ()) in &others {
+        other.abort();
+    }
     start.elapsed()
 }
 
@@ -134,7 +137,9 @@ async fn l1_requests_without_a_quorum_of_replies_fail_a_wave_at_a_time() {
     for (count, hung) in [(1, 2), (100, 3), (600, 2)] {
         let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
-        cluster.servers().take(hung).for_each(|node| node.pause());
+        for node in cluster.servers().take(hung) {
+            node.pause();
+        }
         let start = Instant::now();
         let lock = |index| redlock.lock(format!("r{index}"), TTL).try_acquire();
         for outcome in join_all((0..count).map(lock)).await {
@@ -160,7 +165,8 @@ async fn l1_a_burst_retries_a_node_that_was_silent_when_the_burst_began() {
         &[0, 600, 1200, 1900, 3000],
     ] {
         let cluster = nodes(&[200, 200, 2]);
-        let (redlock, start) = (with_defaults(&cluster).await, Instant::now());
+        let redlock = with_defaults(&cluster).await;
+        let start = Instant::now();
         let faults = async {
             for (step, time) in times.iter().enumerate() {
                 sleep_until(start + millis(*time)).await;

@@ -34,7 +34,8 @@ async fn a_partition_that_was_never_used_recovers_from_a_failover_like_the_other
 #[tokio::test(start_paused = true)]
 async fn s2_one_token_serves_names_in_different_partitions() {
     let cluster = MemoryDeployment::new(NODES);
-    let (client, other) = (connect(&cluster).await, connect(&cluster).await);
+    let client = connect(&cluster).await;
+    let other = connect(&cluster).await;
     let mut highest = 0;
     for _ in 0..5 {
         highest = other.lock(NAMES[1], TTL).await.unwrap().fencing_token();
@@ -55,9 +56,9 @@ async fn s2_one_token_serves_names_in_different_partitions() {
 #[tokio::test(start_paused = true)]
 async fn l7_calls_for_names_in_different_partitions_do_not_deadlock() {
     let cluster = MemoryDeployment::new(NODES);
-    cluster
-        .servers()
-        .for_each(|node| node.set_latency(Duration::from_millis(1)));
+    for node in cluster.servers() {
+        node.set_latency(Duration::from_millis(1));
+    }
     let contend = async |index: usize| {
         let client = connect(&cluster).await;
         for _ in 0..10 {
@@ -76,7 +77,8 @@ async fn l7_calls_for_names_in_different_partitions_do_not_deadlock() {
 #[tokio::test(start_paused = true)]
 async fn a_guard_for_several_partitions_is_lost_with_any_of_its_names() {
     let cluster = MemoryDeployment::new(NODES);
-    let (client, admin) = (connect(&cluster).await, connect(&cluster).await.admin());
+    let client = connect(&cluster).await;
+    let admin = connect(&cluster).await.admin();
     for name in NAMES {
         let all = client.lock_all(NAMES, TTL).await.unwrap();
         let found = admin.inspect(name).await.unwrap();
@@ -93,7 +95,8 @@ async fn a_guard_for_several_partitions_is_lost_with_any_of_its_names() {
 #[tokio::test(start_paused = true)]
 async fn permits_are_counted_and_listed_in_every_partition() {
     let cluster = MemoryDeployment::new(NODES);
-    let (client, other) = (connect(&cluster).await, connect(&cluster).await);
+    let client = connect(&cluster).await;
+    let other = connect(&cluster).await;
     let mut guards = Vec::new();
     for name in NAMES {
         guards.push(
@@ -152,7 +155,8 @@ async fn a_shutdown_lets_work_take_a_lock_in_another_partition_and_waits_for_it(
     // The second lock's partition is either not open yet, or has already finished its shutdown.
     for (outer, inner) in [(NAMES[0], NAMES[1]), (NAMES[1], NAMES[0])] {
         let cluster = MemoryDeployment::new(NODES);
-        let (client, since) = (connect(&cluster).await, Instant::now());
+        let client = connect(&cluster).await;
+        let since = Instant::now();
         let guard = client.lock(outer, TTL).await.unwrap();
         let work = async {
             let nested = guard.run(async |_| {
@@ -209,7 +213,7 @@ async fn connect(cluster: &MemoryDeployment) -> FifoRedlock {
 }
 
 fn assert_no_residue(cluster: &MemoryDeployment) {
-    cluster
-        .servers()
-        .for_each(|node| assert_eq!(node.keys_in_use(), [""; 0]));
+    for node in cluster.servers() {
+        assert_eq!(node.keys_in_use(), [""; 0]);
+    }
 }

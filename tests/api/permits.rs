@@ -19,7 +19,8 @@ use crate::rig::{
 
 #[tokio::test(start_paused = true)]
 async fn a_hundred_permits_are_mostly_in_use() {
-    let (hold, duration) = (millis(30), millis(700));
+    let hold = millis(30);
+    let duration = millis(700);
     let mut figures = Vec::new();
     for count in [1, 3] {
         let vendor = client(&nodes(&vec![4; count]))
@@ -69,11 +70,12 @@ async fn l1_a_thousand_callers_get_a_thousand_permits_within_a_second() {
 async fn simultaneous_tries_all_get_a_free_permit() {
     let cluster = MemoryDeployment::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
-    let (mut rng, mut tries) = (fastrand::Rng::with_seed(1), JoinSet::new());
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut tries = JoinSet::new();
     for client in clients.iter().cycle().take(50) {
-        cluster
-            .servers()
-            .for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
+        for node in cluster.servers() {
+            node.set_latency(2 * millis(rng.u64(1..4)));
+        }
         tries.spawn(client.semaphore("vendor", 100).acquire(TTL).try_acquire());
         settle().await;
     }
@@ -87,9 +89,9 @@ async fn available_is_exact_right_after_an_acquisition_and_a_release() {
     let vendor = with_defaults(&cluster).await.semaphore("vendor", 5);
     let mut rng = fastrand::Rng::with_seed(1);
     let mut vary = || {
-        cluster
-            .servers()
-            .for_each(|node| node.set_latency(2 * millis(rng.u64(0..10))))
+        for node in cluster.servers() {
+            node.set_latency(2 * millis(rng.u64(0..10)));
+        }
     };
     for round in 0..150 {
         vary();
@@ -179,10 +181,8 @@ async fn f7_a_large_request_is_not_starved_by_small_ones() {
 async fn s8_each_client_is_served_by_its_own_limit() {
     for count in [1, 3] {
         let redlock = client(&nodes(&vec![2; count])).await;
-        let (two, four) = (
-            redlock.semaphore("vendor", 2),
-            redlock.semaphore("vendor", 4),
-        );
+        let two = redlock.semaphore("vendor", 2);
+        let four = redlock.semaphore("vendor", 4);
         let attempt = async |vendor: &Semaphore| vendor.acquire(TTL).try_acquire().await.unwrap();
         let mut held = vec![attempt(&two).await.unwrap(), attempt(&four).await.unwrap()];
         assert!(attempt(&two).await.is_none());
@@ -299,7 +299,7 @@ async fn a_try_gets_a_permit_at_once_or_not_at_all() {
             .zip(["max_hold", "1 to 1000", "1 to 1000", "1 to 1000"])
     {
         assert!(
-            matches!(&outcome, Err(ErrorKind::InvalidArgument(it)) if it.contains(reason)),
+            matches!(&outcome, Err(ErrorKind::InvalidArgument(message)) if message.contains(reason)),
             "{outcome:?}"
         );
     }

@@ -137,9 +137,13 @@ async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) 
     let a = spawn(one, "first");
     let b = spawn(two, "second");
     sleep_until(start + millis(from)).await;
-    cluster.servers().for_each(|node| node.pause());
+    for node in cluster.servers() {
+        node.pause();
+    }
     sleep_until(start + millis(to)).await;
-    cluster.servers().for_each(|node| node.resume());
+    for node in cluster.servers() {
+        node.resume();
+    }
     sleep_until(start + millis(5010)).await;
     let three = late.lock("r", TTL).enqueue().await.unwrap();
     late.admin().inspect("r").await.unwrap();
@@ -250,7 +254,8 @@ async fn f1_idle_waiters_keep_their_order_and_learn_that_the_queue_has_moved() {
     sleep(millis(2000)).await;
     assert!(tickets.iter().map(Ticket::position).eq(0..MANY as u64));
     sleep(WARM).await;
-    let (start, mut token) = (Instant::now(), held.fencing_token());
+    let start = Instant::now();
+    let mut token = held.fencing_token();
     drop(held);
     for mut ticket in tickets {
         let guard = ticket.acquire().await.unwrap();
@@ -267,7 +272,8 @@ async fn f1_idle_waiters_keep_their_order_and_learn_that_the_queue_has_moved() {
 #[tokio::test(start_paused = true)]
 async fn l1_f2_a_waiter_without_timely_replies_stands_aside_and_keeps_its_ticket() {
     let cluster = nodes(&[2; 3]);
-    let (hasty, other) = (client(&cluster).await, client(&cluster).await);
+    let hasty = client(&cluster).await;
+    let other = client(&cluster).await;
     let held = other.lock("r", TTL).await.unwrap();
     let first = tokio::spawn(hasty.lock("r", millis(300)));
     sleep(millis(10)).await;
@@ -324,9 +330,11 @@ async fn l1_l6_a_waiter_that_polls_hourly_keeps_no_vote_from_others() {
 #[tokio::test(start_paused = true)]
 async fn l1_many_waiters_whose_ttl_is_too_short_do_not_take_turns_for_ever() {
     for (latency, waiter_ttl, many) in [(200, 250, 5), (85, 100, 20)] {
-        let (cluster, ttl) = (nodes(&[latency; 3]), millis(10_000));
+        let cluster = nodes(&[latency; 3]);
+        let ttl = millis(10_000);
         let hasty = patient(&cluster).fifo_ephemeral_ttl(millis(waiter_ttl));
-        let (hasty, other) = (hasty.connect().await.unwrap(), client(&cluster).await);
+        let hasty = hasty.connect().await.unwrap();
+        let other = client(&cluster).await;
         let guard = other.lock("r", ttl).await.unwrap();
         for _ in 0..many {
             tokio::spawn(hasty.lock("r", ttl).wait_forever());

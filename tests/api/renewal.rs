@@ -90,7 +90,8 @@ async fn l6_a_grant_that_is_taken_late_is_renewed_from_when_its_votes_were_given
 async fn l6_an_extension_to_a_shorter_ttl_brings_the_next_renewal_forward() {
     for after in [0, 1, 50, 1000] {
         let cluster = nodes(&[2; 3]);
-        let (one, two) = (client(&cluster).await, client(&cluster).await);
+        let one = client(&cluster).await;
+        let two = client(&cluster).await;
         let held = one.lock("r", 3 * TTL).await.unwrap();
         let mut next = two.lock("r", 3 * TTL).enqueue().await.unwrap();
         held.release().await.unwrap();
@@ -184,10 +185,9 @@ async fn l6_many_leases_survive_varying_latency() {
                         high
                     }
                 };
-                cluster
-                    .servers()
-                    .zip(0..)
-                    .for_each(|(node, at)| node.set_latency(millis(of(at))));
+                for (node, at) in cluster.servers().zip(0..) {
+                    node.set_latency(millis(of(at)));
+                }
                 sleep(millis(50)).await;
             }
             let gone = count_lost(&guards);
@@ -238,7 +238,9 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
         sleep(millis(100)).await;
         cluster.server(0).stop();
         let lost = timeout(TTL, guard.lost()).await;
-        waiters.iter().for_each(|w| w.abort());
+        for waiter in &waiters {
+            waiter.abort();
+        }
         assert!(
             lost.is_err(),
             "crowd {crowd}: L6: two of three nodes answer within node_timeout: {lost:?}"
@@ -271,7 +273,9 @@ async fn l6_f2_a_rise_in_latency_costs_no_lease_and_no_place() {
         if lost.is_ok() || line != crowd {
             fails.push((crowd, latency, line));
         }
-        waiters.iter().for_each(|w| w.abort());
+        for waiter in &waiters {
+            waiter.abort();
+        }
     }
     assert!(fails.is_empty(), "L6: {fails:?}");
 }
@@ -311,7 +315,9 @@ async fn extension_never_brings_a_flushed_lock_back() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).await.unwrap();
-    (0..3).for_each(|place| cluster.server(place).flush());
+    for place in 0..3 {
+        cluster.server(place).flush();
+    }
     assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
     assert!(matches!(
         guard.verify().await.kind(),

@@ -16,7 +16,8 @@ use crate::rig::{
 async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     let cluster = MemoryDeployment::new(3);
     sleep(secs(100)).await;
-    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    let one = client(&cluster).await;
+    let two = client(&cluster).await;
     let ttl = secs(20);
     let guard = one.lock("r", ttl).auto_extend(false).await.unwrap();
     // One node restarts and another stops. Only two nodes reply, and one of them has lost its vote.
@@ -42,12 +43,14 @@ async fn s5_a_waiter_that_saw_all_nodes_restart_waits_out_the_grace() {
         for count in [1, 3] {
             let cluster = MemoryDeployment::new(count);
             sleep(age).await;
-            cluster
-                .servers()
-                .for_each(|node| assert!(node.set_nx("r", "cut off", GRACE)));
+            for node in cluster.servers() {
+                assert!(node.set_nx("r", "cut off", GRACE));
+            }
             let waiter = tokio::spawn(client(&cluster).await.lock("r", TTL));
             sleep(secs(1)).await;
-            cluster.servers().for_each(|node| node.restart());
+            for node in cluster.servers() {
+                node.restart();
+            }
             let restarted = Instant::now();
             let _guard = waiter.await.unwrap().unwrap();
             let took = restarted.elapsed();
@@ -174,7 +177,9 @@ async fn l1_a_grace_does_not_count_as_waiting() {
     let ttl = secs(10);
     let builder = FifoRedlock::builder().memory(&cluster).restart_grace(ttl);
     let redlock = builder.connect().await.unwrap();
-    (0..2).for_each(|node| cluster.server(node).restart());
+    for node in 0..2 {
+        cluster.server(node).restart();
+    }
     let hold = async || {
         let guard = redlock.lock("r", ttl).await.unwrap();
         sleep(secs(9)).await;
@@ -247,7 +252,8 @@ async fn l5_a_lease_survives_a_restart_just_after_it_was_given() {
 async fn l5_a_lease_survives_restarts_while_a_minority_is_away() {
     let cluster = MemoryDeployment::new(3);
     sleep(10 * TTL).await;
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     cluster.server(2).stop();
     let guard = redlock.lock("r", TTL).await.unwrap();
     for node in [0, 1] {

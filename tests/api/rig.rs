@@ -68,7 +68,7 @@ pub(crate) async fn held(redlock: &FifoRedlock, count: usize, ttl: u64) -> Vec<L
 pub(crate) fn assert_invalid<T>(outcome: Result<T, Error>, reason: &str) {
     let kind = outcome.kind();
     assert!(
-        matches!(&kind, Err(ErrorKind::InvalidArgument(it)) if it.contains(reason)),
+        matches!(&kind, Err(ErrorKind::InvalidArgument(message)) if message.contains(reason)),
         "{kind:?}"
     );
 }
@@ -99,7 +99,9 @@ pub(crate) fn nodes(latencies: &[u64]) -> MemoryDeployment {
 
 /// Sets the latency of every node.
 pub(crate) fn lengthen(cluster: &MemoryDeployment, latency: Duration) {
-    cluster.servers().for_each(|node| node.set_latency(latency));
+    for node in cluster.servers() {
+        node.set_latency(latency);
+    }
 }
 
 /// All permutations of `0..count`.

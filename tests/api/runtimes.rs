@@ -64,7 +64,8 @@ fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
 
 #[test]
 fn an_inspection_ends_beside_a_blocked_runtime() {
-    let (home, cluster) = (small(), MemoryDeployment::new(3));
+    let home = small();
+    let cluster = MemoryDeployment::new(3);
     let redlock = home.block_on(async { with_defaults(&cluster).await });
     lengthen(&cluster, Duration::from_millis(10));
     let asked = small().block_on(async { timeout(TTL, redlock.admin().inspect("r")).await });

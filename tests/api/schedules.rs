@@ -14,7 +14,8 @@ async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
     for nodes in [1, 3] {
         let cluster = MemoryDeployment::new(nodes);
         let replica = async |late: u64| {
-            let (redlock, mut runs) = (client(&cluster).await, 0);
+            let redlock = client(&cluster).await;
+            let mut runs = 0;
             sleep(millis(late)).await;
             let mut ticks = tokio::time::interval(secs(1));
             for _ in 0..25 {
@@ -41,18 +42,16 @@ async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
 #[tokio::test(start_paused = true)]
 async fn min_hold_delays_no_shutdown_and_keeps_every_kind_of_lock_taken() {
     let kinds: [fn(&FifoRedlock) -> LockRequest; 4] = [
-        |it| it.lock("r", TTL),
-        |it| it.lock("r", TTL).shared(),
-        |it| it.lock_all(["q", "r"], TTL),
-        |it| it.semaphore("r", 1).acquire(TTL),
+        |redlock| redlock.lock("r", TTL),
+        |redlock| redlock.lock("r", TTL).shared(),
+        |redlock| redlock.lock_all(["q", "r"], TTL),
+        |redlock| redlock.semaphore("r", 1).acquire(TTL),
     ];
     for (index, kind) in kinds.into_iter().enumerate() {
         let cluster = MemoryDeployment::new(3);
-        let (first, next, since) = (
-            client(&cluster).await,
-            client(&cluster).await,
-            Instant::now(),
-        );
+        let first = client(&cluster).await;
+        let next = client(&cluster).await;
+        let since = Instant::now();
         drop(kind(&first).min_hold(secs(60)).await.unwrap());
         first.shutdown(TTL).await.unwrap();
         assert!(since.elapsed() < secs(1));
@@ -162,7 +161,8 @@ async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
 
 #[tokio::test(start_paused = true)]
 async fn waiters_follow_each_other_as_soon_as_a_hold_ends() {
-    let (redlock, since) = (client(&MemoryDeployment::new(1)).await, Instant::now());
+    let redlock = client(&MemoryDeployment::new(1)).await;
+    let since = Instant::now();
     let turn = async |_| drop(redlock.lock("r", TTL).min_hold(millis(100)).await.unwrap());
     join_all((0..20).map(turn)).await;
     assert!(since.elapsed() < millis(2200), "{:?}", since.elapsed());
@@ -184,7 +184,8 @@ async fn l1_a_try_does_not_report_a_holder_while_locks_are_paused() {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_does_not_wait_for_a_ticket_that_work_has_left_behind() {
-    let (redlock, since) = (client(&MemoryDeployment::new(1)).await, Instant::now());
+    let redlock = client(&MemoryDeployment::new(1)).await;
+    let since = Instant::now();
     let _ticket = redlock
         .lock("a", TTL)
         .run(|_| async { redlock.lock("b", TTL).enqueue().await })
@@ -214,7 +215,9 @@ async fn c2_a_ticket_gets_its_min_hold_although_each_wait_is_cancelled() {
         .await
         .unwrap();
     sleep(secs(60)).await;
-    memory.servers().for_each(|it| it.set_latency(millis(20)));
+    for node in memory.servers() {
+        node.set_latency(millis(20));
+    }
     let request = redlock
         .lock("r", TTL)
         .min_hold(secs(60))

@@ -217,7 +217,9 @@ fn l1_attempts_without_a_pause_let_others_run() {
                 .connect()
                 .await
                 .unwrap();
-            cluster.servers().for_each(|node| node.stop());
+            for node in cluster.servers() {
+                node.stop();
+            }
             let lock = redlock.lock("r", TTL);
             tokio::time::timeout(millis(200), lock).await.is_err()
         });

@@ -12,7 +12,8 @@ use crate::rig::{Outcome, TTL, settle, with_defaults};
 #[tokio::test(start_paused = true)]
 async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
     let cluster = MemoryDeployment::new(3);
-    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let client = with_defaults(&cluster).await;
+    let other = with_defaults(&cluster).await;
     let writer = client.lock("r", TTL).await.unwrap();
     assert!(
         other

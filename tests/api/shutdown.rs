@@ -73,7 +73,8 @@ async fn c3_a_shutdown_beside_a_hung_node_takes_two_node_timeouts() {
 /// The lease had a long ttl at first, and has a short one now.
 #[tokio::test(start_paused = true)]
 async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
-    let (short, long) = (millis(10_000), millis(120_000));
+    let short = millis(10_000);
+    let long = millis(120_000);
     let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", short).await.unwrap();
@@ -115,7 +116,9 @@ async fn a_shutdown_ends_the_pause_between_two_rounds() {
     let builder = FifoRedlock::builder().memory(&cluster);
     let builder = builder.retry_count(2).retry_delay(pause);
     let client = builder.connect().await.expect("memory nodes");
-    cluster.servers().for_each(|node| node.stop());
+    for node in cluster.servers() {
+        node.stop();
+    }
     let start = Instant::now();
     let lock = tokio::spawn(client.lock("r", TTL));
     tokio::time::sleep(secs(1)).await;
@@ -132,7 +135,9 @@ async fn a_shutdown_ends_the_pause_before_the_next_term() {
         .connect()
         .await
         .unwrap();
-    cluster.servers().for_each(|node| node.stop());
+    for node in cluster.servers() {
+        node.stop();
+    }
     let leader = redlock.clone();
     let term = tokio::spawn(async move { leader.lock("r", TTL).lead(async |_| ()).await });
     sleep(TTL).await;
@@ -144,7 +149,8 @@ async fn a_shutdown_ends_the_pause_before_the_next_term() {
 
 /// Whether a shutdown in another task succeeds, and how long it takes.
 fn shut_down(redlock: &FifoRedlock, limit: Duration) -> JoinHandle<(bool, Duration)> {
-    let (redlock, start) = (redlock.clone(), Instant::now());
+    let redlock = redlock.clone();
+    let start = Instant::now();
     tokio::spawn(async move { (redlock.shutdown(limit).await.is_ok(), start.elapsed()) })
 }
 
@@ -154,7 +160,8 @@ async fn c3_waiters_end_at_once_and_guards_stay_until_they_are_dropped() {
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
-    let (shutdown, start) = (shut_down(&redlock, Duration::MAX), Instant::now());
+    let shutdown = shut_down(&redlock, Duration::MAX);
+    let start = Instant::now();
     assert_eq!(ticket.acquire().await.kind(), Err(ErrorKind::ShutDown));
     assert_eq!(
         redlock.lock("new", TTL).await.kind(),
@@ -186,9 +193,11 @@ async fn l4_a_hung_or_dead_minority_is_not_waited_for_beyond_the_limit_and_is_no
 #[tokio::test(start_paused = true)]
 async fn s3_at_the_limit_a_guard_is_notified_and_its_lease_expires() {
     let cluster = MemoryDeployment::new(3);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
-    let (shutdown, lost) = (shut_down(&redlock, LIMIT), tokio::spawn(guard.lost()));
+    let shutdown = shut_down(&redlock, LIMIT);
+    let lost = tokio::spawn(guard.lost());
     sleep(LIMIT - millis(1)).await;
     let promised = Instant::now() + guard.remaining();
     assert_eq!(shutdown.await.unwrap(), (false, LIMIT));
@@ -207,7 +216,9 @@ async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
-    cluster.servers().for_each(|node| node.stop());
+    for node in cluster.servers() {
+        node.stop();
+    }
     drop(guard);
     assert_eq!(
         shut_down(&redlock, millis(100)).await.unwrap(),
@@ -261,7 +272,9 @@ async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
     let client = with_defaults(&cluster).await;
     let guard = client.lock("r", TTL).await.unwrap();
     let nodes = || cluster.servers();
-    nodes().for_each(|node| node.set_latency(millis(200)));
+    for node in nodes() {
+        node.set_latency(millis(200));
+    }
     let release = tokio::spawn(guard.release());
     tokio::task::yield_now().await;
     client.shutdown(TIMEOUT).await.unwrap();
@@ -275,11 +288,15 @@ async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("r", TTL).await.unwrap();
-    cluster.servers().for_each(|node| node.pause());
+    for node in cluster.servers() {
+        node.pause();
+    }
     let mut release = std::pin::pin!(guard.release());
     assert!(release.as_mut().now_or_never().is_none());
     let start = Instant::now();
     client.shutdown(TIMEOUT).await.unwrap();
     assert!(start.elapsed() >= TTL);
-    cluster.servers().for_each(|node| node.resume());
+    for node in cluster.servers() {
+        node.resume();
+    }
 }

@@ -45,10 +45,8 @@ async fn a_healthy_client_logs_at_debug_only() {
     let (listener, _guard) = Listener::listen();
     let redlock = client(&MemoryDeployment::new(3)).await;
     let first = redlock.lock("a", TTL).await.unwrap();
-    let (one, two) = (
-        first.fencing_token(),
-        redlock.lock("a", TTL).enqueue().await.unwrap(),
-    );
+    let one = first.fencing_token();
+    let two = redlock.lock("a", TTL).enqueue().await.unwrap();
     let third = redlock.lock("a", TTL).enqueue().await.unwrap();
     sleep(Duration::from_secs(4)).await;
     drop(third);
@@ -124,7 +122,8 @@ async fn a_healthy_client_logs_at_debug_only() {
         .iter()
         .map(|span| (span.get("call"), span.get("fencing_token")))
         .collect();
-    let (first, second) = (one.to_string(), handed.number("fencing_token").to_string());
+    let first = one.to_string();
+    let second = handed.number("fencing_token").to_string();
     let expected = [
         ("lock", &*first),
         ("enqueue", ""),
@@ -273,7 +272,9 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
-    cluster.servers().skip(1).for_each(|node| node.stop());
+    for node in cluster.servers().skip(1) {
+        node.stop();
+    }
     let refused = async || redlock.lock("a", TTL).await.unwrap_err();
     for _ in 0..3 {
         refused().await;
@@ -373,7 +374,7 @@ fn a_client_that_ends_without_leaving_its_term_says_so() {
         let has_warned = listener
             .names()
             .iter()
-            .any(|it| it == "client ended without leaving");
+            .any(|name| name == "client ended without leaving");
         assert_eq!(has_warned, !shuts_down);
     }
 }

@@ -96,9 +96,9 @@ async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
     let redlock = client(&cluster).await;
     let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     settle().await;
-    cluster
-        .servers()
-        .for_each(|node| node.set_latency(millis(100)));
+    for node in cluster.servers() {
+        node.set_latency(millis(100));
+    }
     // Nobody takes the grant, so the client gives up its votes. The ticket leaves before that
     // release reaches any node.
     sleep(EPHEMERAL + millis(1)).await;
@@ -112,7 +112,8 @@ async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
 #[tokio::test(start_paused = true)]
 async fn c4_a_grant_that_nobody_polls_is_passed_on() {
     let cluster = MemoryDeployment::new(3);
-    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    let one = client(&cluster).await;
+    let two = client(&cluster).await;
     let guard = one.lock("r", TTL).await.unwrap();
     let mut forgotten = task::spawn(one.lock("r", TTL).wait_forever());
     assert_pending!(forgotten.poll());
@@ -136,7 +137,8 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
 #[tokio::test(start_paused = true)]
 async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     let cluster = MemoryDeployment::new(3);
-    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    let one = client(&cluster).await;
+    let two = client(&cluster).await;
     drop(one.lock("r", TTL).await.unwrap());
     settle().await;
     let_node_1_run_ahead(&cluster).await;
@@ -167,7 +169,8 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
 #[tokio::test(start_paused = true)]
 async fn f1_c4_a_ticket_whose_call_was_left_unpolled_is_in_the_queue() {
     let cluster = nodes(&[1; 3]);
-    let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let one = with_defaults(&cluster).await;
+    let two = with_defaults(&cluster).await;
     let mut enqueue = Box::pin(one.lock("r", TTL).enqueue());
     assert!((&mut enqueue).now_or_never().is_none());
     sleep(millis(7000)).await;
@@ -194,10 +197,12 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_acquired() {
     for (auto_extend, ttl, every) in cases {
         for held in [false, true] {
             let cluster = nodes(&[2; 3]);
-            let (one, two) = (client(&cluster).await, client(&cluster).await);
-            let before = match held {
-                true => Some(two.lock("r", TTL).await.unwrap()),
-                false => None,
+            let one = client(&cluster).await;
+            let two = client(&cluster).await;
+            let before = if held {
+                Some(two.lock("r", TTL).await.unwrap())
+            } else {
+                None
             };
             let lock = one.lock("r", millis(ttl)).auto_extend(auto_extend);
             let mut lock = lock.wait_forever();
@@ -232,11 +237,9 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
     for part in [60, 84, 96] {
         for phase in (0..50).step_by(7) {
             let cluster = nodes(&[2; 3]);
-            let (one, two, three) = (
-                client(&cluster).await,
-                client(&cluster).await,
-                client(&cluster).await,
-            );
+            let one = client(&cluster).await;
+            let two = client(&cluster).await;
+            let three = client(&cluster).await;
             let held = two.lock("r", TTL).await.unwrap();
             let ahead = two.clone();
             tokio::spawn(async move { drop(ahead.lock("r", TTL).await) });
@@ -262,12 +265,17 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
 async fn f2_a_ticket_that_nobody_awaits_is_back_in_the_queue_after_an_outage() {
     let cluster = MemoryDeployment::new(3);
     sleep(10 * TTL).await;
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let held = redlock.lock("r", 3 * TTL).await.unwrap();
     let mut ticket = other.lock("r", TTL).enqueue().await.unwrap();
-    (0..2).for_each(|node| cluster.server(node).pause());
+    for node in 0..2 {
+        cluster.server(node).pause();
+    }
     sleep(TTL).await;
-    (0..2).for_each(|node| cluster.server(node).resume());
+    for node in 0..2 {
+        cluster.server(node).resume();
+    }
     sleep(TTL).await;
     assert_eq!(
         redlock.admin().inspect("r").await.unwrap().waiters().len(),
@@ -319,12 +327,16 @@ async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
         .await
         .unwrap();
     sleep(millis(1500)).await;
-    cluster.servers().for_each(|node| node.pause());
+    for node in cluster.servers() {
+        node.pause();
+    }
     let turn = tokio::spawn(async move { ticket.acquire().await });
     sleep(millis(400)).await;
     tokio::time::advance(secs(4)).await;
     sleep(millis(20)).await;
-    cluster.servers().for_each(|node| node.resume());
+    for node in cluster.servers() {
+        node.resume();
+    }
     drop(
         timeout(secs(2), turn)
             .await

@@ -28,14 +28,17 @@ async fn f2_nobody_gives_up_in_a_moving_queue() {
         let builder = builder.retry_delay(millis(20)).fifo_retry_delay(millis(20));
         let redlock = builder.connect().await.unwrap();
         let callers = (0..60).map(|_| redlock.lock("r", TTL).run(|_| sleep(millis(50))));
-        join_all(callers).await.into_iter().for_each(Result::unwrap);
+        for outcome in join_all(callers).await {
+            outcome.unwrap();
+        }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn f2_a_waiter_still_gives_up_in_a_stalled_queue() {
     let redlock = with_defaults(&nodes(&[2; 3])).await;
-    let (_holder, asked) = (redlock.lock("r", TTL).await.unwrap(), Instant::now());
+    let _holder = redlock.lock("r", TTL).await.unwrap();
+    let asked = Instant::now();
     for outcome in join_all((0..300).map(|_| redlock.lock("r", secs(1)))).await {
         assert!(
             matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
@@ -48,7 +51,8 @@ async fn f2_a_waiter_still_gives_up_in_a_stalled_queue() {
 #[tokio::test(start_paused = true)]
 async fn l1_the_time_in_a_grace_does_not_count_when_the_connection_ends() {
     let cluster = MemoryDeployment::new(1);
-    let (redlock, node) = (with_defaults(&cluster).await, cluster.server(0));
+    let redlock = with_defaults(&cluster).await;
+    let node = cluster.server(0);
     node.restart();
     let waiter = tokio::spawn(redlock.lock("r", TTL));
     sleep(GRACE / 2).await;
@@ -70,9 +74,9 @@ async fn l1_a_short_outage_at_the_time_limit_fails_nobody() {
         cluster.server(0).resume();
     };
     let (outcomes, ()) = tokio::join!(join_all(callers.map(tokio::spawn)), outage);
-    outcomes
-        .into_iter()
-        .for_each(|outcome| outcome.unwrap().unwrap());
+    for outcome in outcomes {
+        outcome.unwrap().unwrap();
+    }
 }
 
 /// Nothing else runs while the clock advances, as in a process that is stopped.

@@ -15,7 +15,11 @@ async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {
         match round % 4 {
             1 => cluster.server(round % 3).restart(),
             2 => cluster.server(round % 3).flush(),
-            3 => cluster.servers().for_each(|node| node.flush()),
+            3 => {
+                for node in cluster.servers() {
+                    node.flush();
+                }
+            }
             _ => {}
         }
         let guard = redlock.lock("r", TTL).await.unwrap();
@@ -29,7 +33,8 @@ async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {
 #[tokio::test(start_paused = true)]
 async fn s2_unequal_counters_are_written_to_a_quorum_first() {
     let cluster = MemoryDeployment::new(3);
-    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    let one = client(&cluster).await;
+    let two = client(&cluster).await;
     cluster.server(2).stop();
     drop(one.lock("r", TTL).await.unwrap());
     settle().await;
@@ -170,7 +175,8 @@ async fn s2_tokens_do_not_follow_one_clock_that_is_far_ahead() {
 
 /// Moves the third server's clock by `seconds`, back if negative.
 fn shift_clock(memory: &MemoryDeployment, seconds: i64) {
-    let (server, step) = (memory.server(2), secs(seconds.unsigned_abs()));
+    let server = memory.server(2);
+    let step = secs(seconds.unsigned_abs());
     if seconds < 0 {
         server.set_clock_back(step)
     } else {

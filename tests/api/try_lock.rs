@@ -22,13 +22,14 @@ where
 {
     let cluster = MemoryDeployment::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
-    let (mut rng, mut skipped) = (fastrand::Rng::with_seed(1), 0);
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut skipped = 0;
     for _ in 0..100 {
         let mut tries = JoinSet::new();
         for client in &clients {
-            cluster
-                .servers()
-                .for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
+            for node in cluster.servers() {
+                node.set_latency(2 * millis(rng.u64(1..4)));
+            }
             tries.spawn(attempt(client.clone()));
             settle().await;
         }
@@ -161,7 +162,8 @@ fn waves(count: usize) -> u32 {
 /// Two attempts split the votes of the nodes that reply. Returns how long one of them takes.
 async fn split_attempts(busy: usize) -> Duration {
     let cluster = MemoryDeployment::new(3);
-    let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let one = with_defaults(&cluster).await;
+    let two = with_defaults(&cluster).await;
     cluster.server(2).pause();
     let _others = (
         held(&one, busy, 10_000).await,

@@ -116,13 +116,11 @@ fn work_may_borrow_and_be_sent() {
 #[tokio::test(start_paused = true)]
 async fn the_errors_of_connect_lock_and_shutdown_convert() -> Result<(), redlock_fifo::Error> {
     let cluster = redlock_fifo::testing::MemoryDeployment::new(1);
-    let (redlock, ttl) = (
-        redlock_fifo::FifoRedlock::builder()
-            .memory(&cluster)
-            .connect()
-            .await?,
-        std::time::Duration::from_secs(1),
-    );
+    let redlock = redlock_fifo::FifoRedlock::builder()
+        .memory(&cluster)
+        .connect()
+        .await?;
+    let ttl = std::time::Duration::from_secs(1);
     redlock.lock("r", ttl).await?.release().await?;
     redlock.shutdown(ttl).await?;
     assert!(!redlock.lock("r", ttl).await.unwrap_err().is_retryable());

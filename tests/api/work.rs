@@ -79,7 +79,9 @@ async fn s3_work_of_every_kind_stops_with_its_lease_and_the_error_names_the_lock
         .unwrap();
     for request in kinds(&redlock) {
         let work = async |_| {
-            cluster.servers().for_each(|node| node.forget("r"));
+            for node in cluster.servers() {
+                node.forget("r");
+            }
             pending::<()>().await;
         };
         let error = request.run(work).await.unwrap_err();
@@ -115,7 +117,9 @@ async fn a_value_survives_a_loss_that_only_the_release_finds() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let work = async || {
-        cluster.servers().for_each(|node| node.forget("r"));
+        for node in cluster.servers() {
+            node.forget("r");
+        }
         "receipt"
     };
     assert_eq!(redlock.lock("r", TTL).run(|_| work()).await, Ok("receipt"));
@@ -182,7 +186,8 @@ async fn a_leader_takes_the_options_of_its_request() {
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() {
     let cluster = nodes(&[1; 3]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let busy = other.lock("busy", TTL).await.unwrap();
     // One job is queued for its second lock when the shutdown begins. The other requests it later.
     let job = |name: &str, pause| {
@@ -196,7 +201,8 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
     let idle = tokio::spawn(redlock.lock("busy", TTL));
     sleep(secs(1)).await;
 
-    let (began, meanwhile) = (Instant::now(), async {
+    let began = Instant::now();
+    let meanwhile = async {
         assert_eq!(
             idle.await.unwrap().unwrap_err().kind(),
             &ErrorKind::ShutDown
@@ -207,16 +213,15 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
         );
         sleep(secs(3)).await;
         drop(busy);
-    });
+    };
     assert_eq!(
         tokio::join!(redlock.shutdown(secs(25)), meanwhile).0,
         Ok(())
     );
     assert!(began.elapsed() < secs(6));
-    join_all(jobs)
-        .await
-        .into_iter()
-        .for_each(|job| job.unwrap().unwrap().unwrap());
+    for job in join_all(jobs).await {
+        job.unwrap().unwrap().unwrap();
+    }
 
     // After a shutdown, even work under a lease is refused.
     let late = other
@@ -231,7 +236,8 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_that_runs_out_of_time_names_what_is_held_and_ends_what_waits() {
     let cluster = nodes(&[1; 3]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let _busy = other.lock("busy", TTL).await.unwrap();
     let inner = redlock.clone();
     let job = tokio::spawn(
@@ -264,9 +270,9 @@ async fn a_shutdown_that_runs_out_of_time_names_what_is_held_and_ends_what_waits
 async fn s2_one_token_serves_all_names_of_a_guard() {
     let cluster = nodes(&[1; 3]);
     // The counter of "a" runs ahead of the clocks, so the two names get different tokens.
-    cluster
-        .servers()
-        .for_each(|node| node.set_clock_forward(secs(20)));
+    for node in cluster.servers() {
+        node.set_clock_forward(secs(20));
+    }
     let earlier = client(&cluster)
         .await
         .lock("a", TTL)
@@ -274,9 +280,9 @@ async fn s2_one_token_serves_all_names_of_a_guard() {
         .await
         .unwrap();
     sleep(secs(1)).await;
-    cluster
-        .servers()
-        .for_each(|node| node.set_clock_back(secs(20)));
+    for node in cluster.servers() {
+        node.set_clock_back(secs(20));
+    }
 
     let redlock = client(&cluster).await;
     let both = redlock.lock_all(["a", "b"], TTL).await.unwrap();
@@ -300,11 +306,10 @@ async fn s2_one_token_serves_all_names_of_a_guard() {
 #[tokio::test(start_paused = true)]
 async fn c2_a_ticket_for_several_names_keeps_its_places_across_cancelled_waits() {
     let cluster = nodes(&[1; 3]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
-    let (a, b) = (
-        other.lock("a", TTL).await.unwrap(),
-        other.lock("b", TTL).await.unwrap(),
-    );
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
+    let a = other.lock("a", TTL).await.unwrap();
+    let b = other.lock("b", TTL).await.unwrap();
     let mut ticket = redlock.lock_all(["b", "a"], TTL).enqueue().await.unwrap();
     let behind_a = tokio::spawn(other.lock("a", TTL));
     drop(a);
@@ -323,7 +328,8 @@ async fn c2_a_ticket_for_several_names_keeps_its_places_across_cancelled_waits()
 #[tokio::test(start_paused = true)]
 async fn c4_a_ticket_for_several_names_that_lies_unused_blocks_nobody() {
     let cluster = nodes(&[1; 3]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let b = other.lock("b", TTL).await.unwrap();
     let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
@@ -403,10 +409,8 @@ async fn c2_a_ticket_for_several_names_is_served_by_waits_shorter_than_a_round_t
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_serves_the_requests_that_work_polls_wherever_they_were_made() {
     let redlock = FifoRedlock::in_memory(3);
-    let (guard, inner) = (
-        redlock.lock("a", TTL).await.unwrap(),
-        redlock.lock("b", TTL),
-    );
+    let guard = redlock.lock("a", TTL).await.unwrap();
+    let inner = redlock.lock("b", TTL);
     let work = guard.run(|_| async {
         drop(inner.await.unwrap());
         tokio::spawn(redlock.lock("c", TTL)).await.unwrap()
@@ -421,7 +425,8 @@ async fn a_shutdown_serves_the_requests_that_work_polls_wherever_they_were_made(
 #[tokio::test(start_paused = true)]
 async fn c5_a_shutdown_releases_the_names_that_a_call_has_got_so_far() {
     let cluster = nodes(&[1; 3]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let redlock = client(&cluster).await;
+    let other = client(&cluster).await;
     let _b = other.lock("b", TTL).await.unwrap();
     let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
@@ -459,7 +464,9 @@ async fn a_leader_steps_down_when_the_lease_is_lost_and_leads_again() {
         terms.lock().unwrap().push(term.fencing_token());
         let count = terms.lock().unwrap().len();
         if count < 3 {
-            (0..3).for_each(|node| cluster.server(node).delete("leader"));
+            for node in 0..3 {
+                cluster.server(node).delete("leader");
+            }
             std::future::pending::<()>().await;
         }
         count

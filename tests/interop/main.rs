@@ -144,7 +144,8 @@ async fn its_late_unlock_does_not_harm_us(package: Package) {
 /// of turns depends on the machine, so it is only printed.
 async fn at_most_one_is_inside(package: Package) {
     for (tasks, gap) in [(1, Duration::from_millis(30)), (3, Duration::ZERO)] {
-        let (servers, store) = (servers(), Server::start_tcp(&[]));
+        let servers = servers();
+        let store = Server::start_tcp(&[]);
         let redlock = client(&servers).await;
         let mut peer = Peer::start(package, &servers);
         peer.contend(NAME, 2, &store);
@@ -155,7 +156,8 @@ async fn at_most_one_is_inside(package: Package) {
                 .get_multiplexed_async_connection()
                 .await
                 .unwrap();
-            let (mut served, mut met) = (0, 0);
+            let mut served = 0;
+            let mut met = 0;
             while served == 0 || Instant::now() < end {
                 let guard = redlock.lock(NAME, TTL).wait_forever().await.unwrap();
                 let inside: i64 = redis::cmd("INCR")

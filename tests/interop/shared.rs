@@ -85,7 +85,8 @@ pub(crate) async fn its_late_unlock_does_not_harm_readers(package: Package) {
 /// The peer and three readers lock again and again. In a common counter, the peer adds 1 and each
 /// reader adds 2.
 pub(crate) async fn it_never_meets_a_reader(package: Package) {
-    let (servers, store) = (servers(), Server::start_tcp(&[]));
+    let servers = servers();
+    let store = Server::start_tcp(&[]);
     let redlock = client(&servers).await;
     let mut peer = Peer::start(package, &servers);
     peer.contend(NAME, 2, &store);

@@ -38,10 +38,8 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
     );
     let urls = cluster.members().map(Server::url).chain([seeds]);
     let clients = join_all(urls.map(|url| connect(builder(&url)))).await;
-    let (url, owner) = (
-        cluster.shards[0].replica.url(),
-        &cluster.shard_of(&cluster.record()).0.primary,
-    );
+    let url = cluster.shards[0].replica.url();
+    let owner = &cluster.shard_of(&cluster.record()).0.primary;
 
     let guard = soon("a lock", clients[0].lock("door", HOUR)).await.unwrap();
     for client in &clients {
@@ -97,7 +95,8 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_is_named_wrongly_is_refused_with_advice() {
-    let (cluster, lone) = (Cluster::start(3).await, Server::start_tcp(&[]));
+    let cluster = Cluster::start(3).await;
+    let lone = Server::start_tcp(&[]);
     let urls = [0, 1, 2].map(|index| cluster.shards[index].primary.url());
     let manager = ConnectionManager::new(redis::Client::open(&*urls[0]).unwrap())
         .await

@@ -30,7 +30,7 @@ fn sent(server: &Server) -> (u64, Vec<String>) {
     let is_known = |name: &str| {
         own.into_iter()
             .chain(WITHIN_SCRIPTS.split(' '))
-            .any(|it| it == name)
+            .any(|known| known == name)
     };
     (
         scripts,
@@ -69,7 +69,9 @@ async fn a_lease_is_renewed_three_times_per_ttl() {
     let since = now();
     let guard = lock(&redlock, "r", ttl).await;
     until("all nodes have voted", || {
-        servers.iter().all(|it| it.number(&["EXISTS", "r"]) == 1)
+        servers
+            .iter()
+            .all(|server| server.number(&["EXISTS", "r"]) == 1)
     })
     .await;
     reset(&servers);
@@ -183,7 +185,8 @@ async fn a_free_permit_and_its_release_take_two_calls_on_one_node_and_three_on_m
     for (count, calls) in [(1, 2), (3, 3)] {
         let (servers, redlock) = quiet(count).await;
         for permits in [4, 1000] {
-            let (semaphore, mut counted) = (redlock.semaphore("r", permits), Vec::new());
+            let semaphore = redlock.semaphore("r", permits);
+            let mut counted = Vec::new();
             for _ in 0..10 {
                 reset(&servers);
                 let permit = semaphore.acquire_many(3, LONG).await.expect("free");

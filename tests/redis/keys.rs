@@ -70,9 +70,9 @@ async fn a_name_that_somebody_else_uses_is_reported_at_once() {
     let redlock = client(&servers).await;
     let ttl = Duration::from_secs(9);
     let all = |words: &[&str]| {
-        servers
-            .iter()
-            .for_each(|server| drop(server.command(words)))
+        for server in &servers {
+            server.command(words);
+        }
     };
     all(&["SET", "theirs", "{\"card\": 4111}"]);
     all(&["HSET", "map", "card", "4111"]);
@@ -137,7 +137,8 @@ async fn a_release_beside_a_key_of_another_type_is_no_lost_lease() {
     let servers = servers(1);
     let redlock = client(&servers).await;
     for n in 0..20 {
-        let (good, bad) = (format!("good{n}"), format!("bad{n}"));
+        let good = format!("good{n}");
+        let bad = format!("bad{n}");
         let queue = format!("{{{bad}}}:redlock-fifo:queue");
         let good = redlock.lock(good, TTL).await.expect("free");
         let bad = redlock.lock(bad, TTL).await.expect("free");

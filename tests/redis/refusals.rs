@@ -354,11 +354,9 @@ async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_ag
 
 /// A queue of five keeps its places and order while two servers refuse writes for several ttls.
 async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: impl FnOnce()) {
-    let (holding, one, two) = (
-        client(servers).await,
-        client(servers).await,
-        client(servers).await,
-    );
+    let holding = client(servers).await;
+    let one = client(servers).await;
+    let two = client(servers).await;
     let held = holding.lock("r", 6 * TTL).await.expect("free");
     let mut line: Vec<Ticket> = Vec::new();
     for turn in 0..5 {
@@ -398,14 +396,14 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
 async fn f2_servers_without_memory_throw_no_waiter_out() {
     let servers = servers(3);
     let refuse = || {
-        servers[..2]
-            .iter()
-            .for_each(|server| set(server, "maxmemory", "1"))
+        for server in &servers[..2] {
+            set(server, "maxmemory", "1");
+        }
     };
     let recover = || {
-        servers[..2]
-            .iter()
-            .for_each(|server| set(server, "maxmemory", "0"))
+        for server in &servers[..2] {
+            set(server, "maxmemory", "0");
+        }
     };
     keeps_its_order(&servers, refuse, recover).await;
 }

@@ -30,9 +30,9 @@ async fn the_documented_rights_suffice_for_a_failover() {
         .lines()
         .find(|line| line.starts_with("ACL SETUSER lock on"))
         .unwrap();
-    [&primary, &replicas[0]]
-        .iter()
-        .for_each(|server| server.run(user));
+    for server in [&primary, &replicas[0]] {
+        server.run(user);
+    }
     let address = Proxy::to(&primary);
     let url = address.url().replace("//", "//lock:password@");
     let client = connect(unhurried().nodes([url]).restart_grace(TTL).address_lag(TTL)).await;

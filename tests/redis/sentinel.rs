@@ -155,7 +155,8 @@ async fn sentinels_and_data_have_logins_of_their_own() {
 async fn a_url_that_does_not_fit_the_servers_is_explained() {
     let group = Group::start(0).await;
     let problem = async |url: String| lasting_problem(builder(&url)).await;
-    let (hosts, sentinel) = (group.hosts(), group.sentinels[0].address());
+    let hosts = group.hosts();
+    let sentinel = group.sentinels[0].address();
 
     let unknown = problem(format!("redis+sentinel://{hosts}/other")).await;
     assert_names_a_sentinel(&group, &unknown, "it does not know the service `other`");
@@ -184,10 +185,8 @@ async fn lasting_problem(builder: Builder) -> String {
     let is_wrong =
         || client.health().nodes()[0].problem().map(NodeError::kind) == Some(problem.kind());
     until("the health shows the problem", is_wrong).await;
-    let (error, health) = (
-        client.try_lock("a", TTL).await.unwrap_err(),
-        client.health(),
-    );
+    let error = client.try_lock("a", TTL).await.unwrap_err();
+    let health = client.health();
     assert!(!error.is_retryable(), "{error}");
     assert_no_password(&format!(
         "{refusal} {refusal:?} {error} {error:?} {health} {health:?}"
@@ -217,7 +216,8 @@ async fn s9_a_client_warns_if_its_url_bypasses_the_sentinels() {
 }
 
 fn assert_names_a_sentinel(group: &Group, problem: &str, cause: &str) {
-    let is_about =
-        |it: &Server| problem.starts_with(&format!("sentinel {}: {cause}", it.address()));
+    let is_about = |sentinel: &Server| {
+        problem.starts_with(&format!("sentinel {}: {cause}", sentinel.address()))
+    };
     assert!(group.sentinels.iter().any(is_about), "{problem}");
 }

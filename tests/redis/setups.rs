@@ -34,10 +34,8 @@ async fn all_works(url: &str) {
         let nodes = patient().nodes([url]);
         nodes.fifo_retry_delay(Duration::from_secs(20)).connect()
     };
-    let (one, other) = (
-        client().await.expect("a node"),
-        client().await.expect("a node"),
-    );
+    let one = client().await.expect("a node");
+    let other = client().await.expect("a node");
     let guard = one.lock("r", TTL).await.expect("free");
     guard.extend(2 * TTL).await.expect("held");
     guard.verify().await.expect("held");
@@ -96,19 +94,17 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
             server.command(&["ACL", "SETUSER", "lock", rule]);
         }
     };
-    ["on", "~*", "&*", "+@all", ">old"]
-        .into_iter()
-        .for_each(user);
+    for rule in ["on", "~*", "&*", "+@all", ">old"] {
+        user(rule);
+    }
     let password = Arc::new(Mutex::new("old"));
     let client = || {
         let password = password.clone();
         let now = move |_: &str| Credentials::new("lock", *password.lock().expect("no panic"));
         builder(&servers).credentials(now).connect()
     };
-    let (one, other) = (
-        client().await.expect("let in"),
-        client().await.expect("let in"),
-    );
+    let one = client().await.expect("let in");
+    let other = client().await.expect("let in");
     let ttl = Duration::from_secs(2);
     let guard = one.lock("r", ttl).await.expect("free");
     let mut ticket = other.lock("r", ttl).enqueue().await.expect("enqueued");

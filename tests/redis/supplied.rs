@@ -73,7 +73,9 @@ async fn s5_servers_that_restart_one_by_one_behind_managers_are_no_new_deploymen
         .expect("held");
 
     let stopped = now();
-    servers.iter().for_each(Server::restart);
+    for server in &servers {
+        server.restart();
+    }
     drop(
         redlock
             .lock("other", GRACE)

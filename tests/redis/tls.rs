@@ -152,7 +152,8 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
                 .tls_ca_pem(authority.pem.clone())
                 .fifo_retry_delay(Duration::from_secs(10))
         };
-        let (holding, waiting) = (connect(client()).await, connect(client()).await);
+        let holding = connect(client()).await;
+        let waiting = connect(client()).await;
         let guard = holding.lock("r", TTL).await.expect("free");
         let mut ticket = waiting.lock("r", TTL).enqueue().await.expect("enqueued");
         let waiter = tokio::spawn(async move { (ticket.acquire().await, now()) });
@@ -173,7 +174,8 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_of_another_authority_is_refused() {
-    let (ours, other) = (Authority::new("ours"), Authority::new("other"));
+    let ours = Authority::new("ours");
+    let other = Authority::new("other");
     let node = Encrypted::start(&other.sign(&["localhost"]), &other, false);
     let client = || patient().nodes([node.url("localhost")]);
     let reason = problem(client().tls_ca_pem(ours.pem.clone())).await;
@@ -199,13 +201,15 @@ async fn a_certificate_for_another_host_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_presents_its_certificate_when_the_server_requires_one() {
-    let (ours, other) = (Authority::new("ours"), Authority::new("other"));
+    let ours = Authority::new("ours");
+    let other = Authority::new("other");
     let node = Encrypted::start(&ours.sign(&["localhost"]), &ours, true);
     let client = || {
         let builder = patient().nodes([node.url("localhost")]);
         builder.tls_ca_pem(ours.pem.clone())
     };
-    let (mine, foreign) = (ours.sign(&["client"]), other.sign(&["client"]));
+    let mine = ours.sign(&["client"]);
+    let foreign = other.sign(&["client"]);
     let redlock = connect(client().tls_client_pem(fixed(mine.certificate, mine.key))).await;
     drop(redlock.lock("r", TTL).await.expect("free"));
     redlock.shutdown(TIMEOUT).await.expect("nothing is held");
@@ -219,7 +223,8 @@ async fn a_client_presents_its_certificate_when_the_server_requires_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_queue() {
-    let (former, latter) = (Authority::new("former"), Authority::new("latter"));
+    let former = Authority::new("former");
+    let latter = Authority::new("latter");
     let server = former.sign(&["localhost"]);
     let nodes = [0; 3].map(|_| Encrypted::start(&server, &former, true));
     let pem = |Identity { certificate, key }| (certificate.into_bytes(), key.into_bytes());
@@ -327,7 +332,8 @@ async fn a_certificate_of_an_old_version_is_refused_as_such() {
 #[tokio::test]
 async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
     let authority = Authority::new("ours");
-    let (mine, yours) = (authority.sign(&["a"]), authority.sign(&["b"]));
+    let mine = authority.sign(&["a"]);
+    let yours = authority.sign(&["b"]);
     let secrets = [&mine.key, &yours.key].map(|key| key.lines().nth(1).expect("its text"));
     let broken = format!("{}{}", "-----BEGIN PRIVATE KEY-----\n", secrets[0]);
     let client = || patient().nodes(["rediss://localhost"]);
@@ -395,10 +401,8 @@ fn the_installed_crypto_provider_is_used_and_none_is_installed() {
     };
     if case == "own" {
         // No server can agree with a client that has only this suite, since its key is not RSA.
-        let (mut provider, suite) = (
-            ring::default_provider(),
-            ring::cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
-        );
+        let mut provider = ring::default_provider();
+        let suite = ring::cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256;
         provider.cipher_suites = vec![suite];
         provider.install_default().expect("the first");
     }

@@ -42,13 +42,15 @@ fn finds(nodes: &str, options: &str, expected: &[&str]) -> Value {
     for line in expected {
         let (kind, part) = line.split_once(": ").expect("a kind");
         let (level, check) = kind.split_once(' ').expect("a check");
-        let place = findings.iter().position(|it| {
-            it["level"] == level && it["check"] == check && text(&it["problem"]).contains(part)
+        let place = findings.iter().position(|finding| {
+            finding["level"] == level
+                && finding["check"] == check
+                && text(&finding["problem"]).contains(part)
         });
         findings.remove(place.unwrap_or_else(|| panic!("no {line:?} in {told}")));
     }
     assert!(
-        findings.iter().all(|it| it["level"] == "note"),
+        findings.iter().all(|finding| finding["level"] == "note"),
         "more than {expected:?} in {told}"
     );
     let ok = expected.iter().all(|line| line.starts_with("note"));
@@ -124,7 +126,8 @@ async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
 #[test]
 fn a_wrong_list_of_nodes_is_found() {
     let server = Server::start_tcp(&[]);
-    let (port, socket) = (server.url(), server.socket_url());
+    let port = server.url();
+    let socket = server.socket_url();
     let expected = [
         "error nodes: lead to the same server",
         "warning nodes: 2 nodes survive no more",
@@ -316,22 +319,18 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     let direct = primary.url();
     let group = format!("redis+sentinel://{hosts}/locks?sentinel_count=2");
     // The long grace keeps the young server paused, however slow this machine is.
-    let (long, paused) = (
-        "--restart-grace 600",
-        "error pause: started recently, so locks resume in",
-    );
-    let (bare, slow) = (
-        "warning sentinel: 2 of 2 known",
-        "warning replication: down-after-milliseconds is 30s",
-    );
+    let long = "--restart-grace 600";
+    let paused = "error pause: started recently, so locks resume in";
+    let bare = "warning sentinel: 2 of 2 known";
+    let slow = "warning replication: down-after-milliseconds is 30s";
     finds(
         &group,
         long,
         &[paused, bare, slow, "warning replication: has no replica"],
     );
-    sentinels
-        .iter()
-        .for_each(|it| run(it, "SENTINEL SET locks down-after-milliseconds 10000"));
+    for sentinel in &sentinels {
+        run(sentinel, "SENTINEL SET locks down-after-milliseconds 10000");
+    }
 
     let replica = Server::start_tcp(&[]);
     replica.follow(&primary).await;
@@ -529,10 +528,8 @@ fn wrong_keys_under_the_prefix_are_found_and_left_alone() {
 async fn a_cluster_is_checked_in_all_partitions() {
     let server = cluster().await;
     run(&server, "CONFIG SET cluster-node-timeout 10000");
-    let (url, options) = (
-        format!("redis+cluster://{}", host(&server)),
-        "--key-prefix app: --partitions 3 --restart-grace 0",
-    );
+    let url = format!("redis+cluster://{}", host(&server));
+    let options = "--key-prefix app: --partitions 3 --restart-grace 0";
     let builder = unhurried().nodes([&url]).key_prefix("app:").partitions(3);
     let redlock = connect(builder.restart_grace(Duration::ZERO)).await;
     let names = ["invoice:0", "invoice:1", "invoice:2"];
@@ -540,9 +537,10 @@ async fn a_cluster_is_checked_in_all_partitions() {
     finds(&url, options, &["note replication: too few shards"]);
 
     let keys = server.keys();
-    let locks = keys
-        .iter()
-        .filter_map(|key| key.split_once('}').filter(|it| it.1.contains("invoice")));
+    let locks = keys.iter().filter_map(|key| {
+        key.split_once('}')
+            .filter(|(_, name)| name.contains("invoice"))
+    });
     let wrong = locks.map(|(tag, name)| {
         let stem = format!("{tag}}}{{{name}}}:redlock-fifo");
         run(&server, &format!("SET {stem}:queue text"));

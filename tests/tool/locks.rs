@@ -165,7 +165,7 @@ async fn one_lock_is_shown_with_its_queue() {
     assert!(
         told["nodes"][2]["error"]
             .as_str()
-            .is_some_and(|it| it == "connection refused")
+            .is_some_and(|error| error == "connection refused")
     );
 
     assert_eq!(ask(&servers[..2], &["show", "idle"]).1, Some(1));
@@ -302,7 +302,8 @@ async fn a_holder_can_be_revoked_by_its_client_name_if_that_is_unique() {
             .client_name(name)
             .connect()
     };
-    let (one, two) = (named("web-1").await.unwrap(), named("web-2").await.unwrap());
+    let one = named("web-1").await.unwrap();
+    let two = named("web-2").await.unwrap();
     let read = |redlock: &FifoRedlock| redlock.lock("config", Duration::from_secs(3)).shared();
     let guards = [
         read(&one).await.unwrap(),
@@ -470,10 +471,8 @@ async fn a_semaphore_is_shown_with_its_permits_and_labels() {
     let row = "vendor\t2 of 3 permits: web-1 [import]\t";
     assert!(told.starts_with(row) && told.ends_with("s\t1\n"), "{told}");
 
-    let (holder, waiter) = (
-        "- web-1 [import] (2 permits)",
-        "1. web-1 [export] (3 permits)",
-    );
+    let holder = "- web-1 [import] (2 permits)";
+    let waiter = "1. web-1 [export] (3 permits)";
     let expected = [
         "vendor, 1 waiting",
         "held by 2 of 3 permits",
@@ -487,10 +486,8 @@ async fn a_semaphore_is_shown_with_its_permits_and_labels() {
     let fields = |request: &Value| {
         json!(["mode", "permits", "total_permits", "label", "revoked"].map(|field| &request[field]))
     };
-    let (listed, told) = (
-        read(&servers, &["list"]).0,
-        read(&servers, &["show", "vendor"]).0,
-    );
+    let listed = read(&servers, &["list"]).0;
+    let told = read(&servers, &["show", "vendor"]).0;
     for lock in [&listed[0], &told] {
         assert_eq!(
             fields(&lock["holders"][0]),
@@ -537,7 +534,9 @@ async fn revoke_reports_no_success_from_a_minority() {
             .text(&["GET", "nightly"])
             .starts_with("taken away")
     );
-    servers[1..].iter().for_each(Server::kill);
+    for server in &servers[1..] {
+        server.kill();
+    }
     fails(&["--now"]);
 }
 
@@ -553,14 +552,16 @@ fn top_ends_on_q_or_a_signal_and_restores_the_terminal() {
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let terminal = open(path, flags, Mode::empty()).expect("a terminal");
         let modes = || tcgetattr(&terminal).expect("settings").local_modes;
-        let (before, end) = (modes(), || terminal.try_clone().expect("a copy"));
+        let before = modes();
+        let end = || terminal.try_clone().expect("a copy");
         let top = command(&servers, &["top"])
             .stdin(end())
             .stdout(end())
             .spawn()
             .expect("it runs");
 
-        let (screen, (sender, lines)) = (user.try_clone().expect("a copy"), mpsc::channel());
+        let screen = user.try_clone().expect("a copy");
+        let (sender, lines) = mpsc::channel();
         let mut printed = BufReader::new(screen).lines().map_while(Result::ok);
         thread::spawn(move || printed.try_for_each(|line| sender.send(line)));
         let line = || lines.recv_timeout(TIMEOUT).expect("a queue");

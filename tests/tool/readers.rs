@@ -165,10 +165,8 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
     );
     assert_eq!([&lines[6], &lines[8]], [&top[4], &top[5]]);
 
-    let (listed, shown) = (
-        read(&servers, &["list"]).0,
-        read(&servers, &["show", NAME]).0,
-    );
+    let listed = read(&servers, &["list"]).0;
+    let shown = read(&servers, &["show", NAME]).0;
     for lock in [&listed[0], &shown] {
         assert_eq!(lock["waiting"], json!(2));
         assert_eq!(

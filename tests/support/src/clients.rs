@@ -16,7 +16,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The present moment. All processes of a machine share this clock.
 pub fn now() -> Duration {
     let now = clock_gettime(ClockId::Monotonic);
-    let (secs, nanos) = (u64::try_from(now.tv_sec), u32::try_from(now.tv_nsec));
+    let secs = u64::try_from(now.tv_sec);
+    let nanos = u32::try_from(now.tv_nsec);
     Duration::new(secs.expect("positive"), nanos.expect("below a second"))
 }
 
@@ -146,7 +147,9 @@ pub async fn until_in_queue(servers: &[Server], length: i64) {
 /// Like [`until_in_queue`], for any name.
 pub async fn until_in_queue_for(servers: &[Server], name: &str, length: i64) {
     until("all are in the queue", || {
-        servers.iter().all(|it| waiting_for(it, name) == length)
+        servers
+            .iter()
+            .all(|server| waiting_for(server, name) == length)
     })
     .await;
 }

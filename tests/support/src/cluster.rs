@@ -88,9 +88,9 @@ impl Cluster {
                     .contains("cluster_state:ok")
         };
         until("the cluster is formed", || cluster.members().all(is_formed)).await;
-        cluster
-            .members()
-            .for_each(|member| set(member, "cluster-node-timeout", CALM));
+        for member in cluster.members() {
+            set(member, "cluster-node-timeout", CALM);
+        }
         cluster
     }
 
@@ -102,7 +102,8 @@ impl Cluster {
 
     /// The shard that had `key` at first, and the one after it.
     pub fn shard_of(&self, key: &str) -> (&Shard, &Shard) {
-        let (slot, count) = (hash_slot(&self.shards[0].primary, key), self.shards.len());
+        let slot = hash_slot(&self.shards[0].primary, key);
+        let count = self.shards.len();
         let index = (0..count)
             .rfind(|index| index * HASH_SLOTS / count <= slot)
             .unwrap();
@@ -124,12 +125,16 @@ impl Cluster {
         };
         set(&shard.replica, "cluster-replica-no-failover", "no");
         shard.primary.kill();
-        survivors().for_each(|member| set(member, "cluster-node-timeout", ALERT));
+        for member in survivors() {
+            set(member, "cluster-node-timeout", ALERT);
+        }
         until("the replica is elected", || {
             shard.replica.info("role") == "master"
         })
         .await;
-        survivors().for_each(|member| set(member, "cluster-node-timeout", CALM));
+        for member in survivors() {
+            set(member, "cluster-node-timeout", CALM);
+        }
     }
 }
 
@@ -150,7 +155,8 @@ pub fn begin_move(key: &str, from: &Server, to: &Server) {
 
 /// Moves the hash slot of `key` from one primary to another, with `pause` after each key.
 pub async fn move_slot(key: &str, from: &Server, to: &Server, pause: Duration) {
-    let (slot, target) = (hash_slot(from, key).to_string(), to.port().to_string());
+    let slot = hash_slot(from, key).to_string();
+    let target = to.port().to_string();
     let is_primary = |line: &str| line.starts_with(&id(from)) && line.contains("master");
     until("the news of a failover has spread", || {
         nodes(to).lines().any(is_primary)

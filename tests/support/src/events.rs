@@ -72,8 +72,9 @@ impl Listener {
     /// All events and spans. The events above DEBUG are checked against the page.
     pub fn told(&self) -> Vec<Logged> {
         let told = self.0.lock().unwrap().clone();
-        let events = told.iter().filter(|told| told.level != "DEBUG");
-        events.for_each(assert_listed);
+        for event in told.iter().filter(|told| told.level != "DEBUG") {
+            assert_listed(event);
+        }
         told
     }
 
@@ -167,7 +168,9 @@ pub fn code(text: &str) -> Vec<&str> {
 pub fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'static str>)> {
     let rows = PAGE.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| ")?.split(" |");
-        let (level, event, fields) = (cells.next()?, cells.next()?, cells.next()?);
+        let level = cells.next()?;
+        let event = cells.next()?;
+        let fields = cells.next()?;
         let level = ["ERROR", "WARN", "INFO"]
             .into_iter()
             .find(|&known| known == level)?;

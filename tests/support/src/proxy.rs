@@ -19,7 +19,14 @@ type Rewrite = Arc<dyn Fn(&mut Vec<String>) + Send + Sync>;
 /// A proxy on a local port. It stops accepting connections when it is dropped.
 pub struct Proxy {
     port: u16,
-    shared: Arc<(Mutex<Settings>, Condvar)>,
+    shared: Arc<Shared>,
+}
+
+/// What the proxy shares with its threads.
+#[derive(Default)]
+struct Shared {
+    settings: Mutex<Settings>,
+    changed: Condvar,
 }
 
 #[derive(Clone, Default)]
@@ -43,7 +50,7 @@ impl Proxy {
         let shared = proxy.shared.clone();
         thread::spawn(move || {
             for (index, client) in listener.incoming().flatten().enumerate() {
-                let targets = shared.0.lock().unwrap().targets.clone();
+                let targets = shared.settings.lock().unwrap().targets.clone();
                 let Some(target) = targets.iter().cycle().nth(index).cloned() else {
                     return;
                 };
@@ -60,10 +67,8 @@ impl Proxy {
     /// A proxy that replaces each command that begins with `words`. For example, `ECHO` makes up a
     /// reply.
     pub fn replacing(server: &Server, words: &'static [&str], with: &[&str]) -> Self {
-        let (proxy, with) = (
-            Self::to(server),
-            Vec::from_iter(with.iter().map(|it| it.to_string())),
-        );
+        let proxy = Self::to(server);
+        let with = Vec::from_iter(with.iter().map(|word| word.to_string()));
         let rewrite = move |command: &mut Vec<String>| {
             if command.iter().take(words.len()).eq(words) {
                 command.clone_from(&with);
@@ -80,7 +85,9 @@ impl Proxy {
     /// Sends new connections to these servers in turn. Open ones stay, as when a DNS record
     /// changes.
     pub fn point_to(&self, servers: &[&Server]) {
-        self.change(|settings| settings.targets = servers.iter().map(|it| it.socket()).collect());
+        self.change(|settings| {
+            settings.targets = servers.iter().map(|server| server.socket()).collect()
+        });
     }
 
     /// Delays each command.
@@ -94,8 +101,8 @@ impl Proxy {
     }
 
     fn change(&self, change: impl FnOnce(&mut Settings)) {
-        change(&mut self.shared.0.lock().unwrap());
-        self.shared.1.notify_all();
+        change(&mut self.shared.settings.lock().unwrap());
+        self.shared.changed.notify_all();
     }
 }
 
@@ -108,27 +115,29 @@ impl Drop for Proxy {
 }
 
 /// Forwards one connection until either end closes it.
-fn forward(
-    client: &TcpStream,
-    target: PathBuf,
-    shared: &(Mutex<Settings>, Condvar),
-) -> io::Result<()> {
+fn forward(client: &TcpStream, target: PathBuf, shared: &Shared) -> io::Result<()> {
     let mut server = UnixStream::connect(target)?;
     client.set_nodelay(true)?;
-    let (mut replies, mut to_client) = (server.try_clone()?, client.try_clone()?);
+    let mut replies = server.try_clone()?;
+    let mut to_client = client.try_clone()?;
     thread::spawn(move || {
         let _ = io::copy(&mut replies, &mut to_client);
         to_client.shutdown(Shutdown::Both)
     });
-    let (mut parser, mut commands) = (redis::Parser::new(), BufReader::new(client));
+    let mut parser = redis::Parser::new();
+    let mut commands = BufReader::new(client);
     while let Ok(command) = parser.parse_value(&mut commands) {
         let mut words: Vec<String> = redis::from_redis_value(command).map_err(io::Error::other)?;
         let settings = shared
-            .1
-            .wait_while(shared.0.lock().unwrap(), |it| it.is_blocked)
+            .changed
+            .wait_while(shared.settings.lock().unwrap(), |settings| {
+                settings.is_blocked
+            })
             .unwrap()
             .clone();
-        settings.rewrite.inspect(|rewrite| rewrite(&mut words));
+        if let Some(rewrite) = &settings.rewrite {
+            rewrite(&mut words);
+        }
         thread::sleep(settings.delay);
         if !words.is_empty() {
             server.write_all(&redis::Cmd::new().arg(words).get_packed_command())?;

@@ -21,7 +21,8 @@ impl Group {
     pub async fn start_with(replicas: usize, listen: &str, args: &[&str]) -> Self {
         let start = |more: &[&str]| Server::start_at(listen, &[args, more].concat());
         let data = || start(&["--repl-diskless-sync-delay", "0"]);
-        let (primary, replicas) = (data(), Vec::from_iter((0..replicas).map(|_| data())));
+        let primary = data();
+        let replicas = Vec::from_iter((0..replicas).map(|_| data()));
         for (index, replica) in replicas.iter().enumerate() {
             replica.run(&format!(
                 "CONFIG SET replica-priority {}",
@@ -91,7 +92,7 @@ impl Group {
         let named = || {
             self.sentinels
                 .iter()
-                .filter(|it| it.info("master0").contains(&successor))
+                .filter(|sentinel| sentinel.info("master0").contains(&successor))
                 .count()
         };
         until("a majority of the sentinels names the successor", || {
@@ -101,8 +102,8 @@ impl Group {
     }
 
     fn set(&self, option: &str) {
-        self.sentinels
-            .iter()
-            .for_each(|it| it.run(&format!("SENTINEL SET {SERVICE} {option}")));
+        for sentinel in &self.sentinels {
+            sentinel.run(&format!("SENTINEL SET {SERVICE} {option}"));
+        }
     }
 }

@@ -46,7 +46,8 @@ fn the_lock_is_held_until_the_last_process_has_ended() {
     for escape in ESCAPES {
         let script = format!("exec 3<&0; WORKER='echo $$; read _ <&3'; echo $$\n{escape}\nexit 3");
         let mut job = Job::run(&servers, "r", &script);
-        let (command, worker) = (job.process(), job.process());
+        let command = job.process();
+        let worker = job.process();
         until("the command has ended", || !exists(command));
         let next = successor(&servers, &[worker]);
         job.close_input();
@@ -117,7 +118,8 @@ fn a_killed_pipeline_does_not_take_its_input_for_complete() {
 fn orphans_are_adopted_and_reaped_while_the_command_runs() {
     let servers = servers(1);
     let job = Job::run(&servers, "r", "(sleep 100 & echo $!); echo $PPID; read _");
-    let (orphan, holder) = (job.process(), job.holder());
+    let orphan = job.process();
+    let holder = job.holder();
     let status = fs::read_to_string(format!("/proc/{orphan}/status")).unwrap();
     assert!(status.contains(&format!("PPid:\t{holder}\n")), "{status}");
     send(orphan, Signal::KILL);
@@ -180,7 +182,9 @@ fn a_killed_holder_is_noticed_without_chld_and_no_unrelated_process_is_killed() 
     let servers = servers(1);
     let line = r#"sleep 100 >&- 2>&- & echo $!; exec env --block-signal=CHLD redlock-fifo run r -c "$SCRIPT""#;
     let job = Job::shell(&servers, line, "echo $PPID; echo $$; exec sleep 100");
-    let (stranger, holder, command) = (job.process(), job.holder(), job.process());
+    let stranger = job.process();
+    let holder = job.holder();
+    let command = job.process();
     send(holder, Signal::KILL);
     job.fails(70, "died of signal 9");
     assert_eq!((exists(command), exists(stranger)), (false, true));
@@ -204,10 +208,14 @@ fn s3_all_processes_get_term_and_then_kill_before_a_lease_runs_out() {
     let options = format!("r --ttl 15 --nodes {}", nodes.join(","));
     let Tree { job, workers, .. } = Tree::start(&servers, &options);
     let next = successor(&servers, &workers);
-    proxies.iter().for_each(|proxy| proxy.block(true));
+    for proxy in &proxies {
+        proxy.block(true);
+    }
     next.ends(0, &[]);
     // Otherwise the release would wait for the servers.
-    proxies.iter().for_each(|proxy| proxy.block(false));
+    for proxy in &proxies {
+        proxy.block(false);
+    }
     let told = job.ends(70, &workers.map(|_| "TERM"));
     assert!(told.contains("the lease could not be renewed"), "{told}");
 }
@@ -229,7 +237,8 @@ fn s3_there_is_no_time_to_clean_up_when_the_lock_is_already_open() {
     let script = r#"timeout 100 sh -c 'sleep 100 & trap "trap \"\" TERM; sleep 1.5; echo late" TERM
         echo ready; wait'; exit"#;
     let start = |options| super::ready(Job::run(&servers, options, script));
-    let (lost, revoked) = (start("r --ttl 8"), start("s --ttl 8"));
+    let lost = start("r --ttl 8");
+    let revoked = start("s --ttl 8");
     // A key that is only deleted may be put back between the two.
     for server in &servers[..2] {
         server.command(&["SET", "r", "somebody else"]);

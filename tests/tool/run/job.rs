@@ -62,7 +62,8 @@ impl Job {
     }
 
     fn new(mut child: Child, input: OwnedFd) -> Self {
-        let (output, errors) = (lines(child.stdout.take()), lines(child.stderr.take()));
+        let output = lines(child.stdout.take());
+        let errors = lines(child.stderr.take());
         Self {
             child,
             input: Some(input.into()),
@@ -137,7 +138,8 @@ impl Job {
         until("the job ends", || self.child.try_wait().unwrap().is_some());
         let status = self.child.wait().unwrap();
         let ended = status.code().or(status.signal().map(|signal| -signal));
-        let (printed, told) = (rest(&self.output), rest(&self.errors));
+        let printed = rest(&self.output);
+        let told = rest(&self.errors);
         assert_eq!((ended, printed), (Some(code), output.join("\n")), "{told}");
         told
     }

@@ -66,7 +66,8 @@ fn ctrl_z_stops_the_command_and_the_lease_is_still_renewed() {
     let servers = servers(1);
     let line = r#"set -m; redlock-fifo run r --ttl 4 -c "$SCRIPT"; echo prompt; read _; fg >&2"#;
     let job = Job::on_terminal(&servers, line, "echo $PPID; echo $$; read word; echo $word");
-    let (_, command) = (job.holder(), job.process());
+    let _holder = job.holder();
+    let command = job.process();
     job.write(CTRL_Z);
     assert_eq!(job.line(), "prompt");
     until("the command is stopped", || is_stopped(command));
