@@ -13,6 +13,7 @@ use tokio::{
     runtime::{Builder, Runtime},
     time::{Instant, sleep, timeout},
 };
+use tracing_subscriber::{Layer, Registry, layer::Context};
 
 use crate::rig::{Outcome, RawKeys, TIMEOUT, lengthen, with_defaults};
 
@@ -218,20 +219,13 @@ fn a_client_whose_runtime_ended_in_a_panic_says_that_it_has_stopped() {
 /// A subscriber that panics when a renewal is reported, which happens on the client's background
 /// task.
 struct PanicsAtRenewal;
-impl tracing::Subscriber for PanicsAtRenewal {
-    fn enabled(&self, m: &tracing::Metadata<'_>) -> bool {
-        m.is_event() && m.fields().field("margin_ms").is_some()
+
+impl Layer<Registry> for PanicsAtRenewal {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, Registry>) {
+        if event.metadata().fields().field("margin_ms").is_some() {
+            resume_unwind(Box::new("the user's own"));
+        }
     }
-    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::span::Id {
-        tracing::span::Id::from_u64(1)
-    }
-    fn record(&self, _: &tracing::span::Id, _: &tracing::span::Record<'_>) {}
-    fn record_follows_from(&self, _: &tracing::span::Id, _: &tracing::span::Id) {}
-    fn event(&self, _: &tracing::Event<'_>) {
-        resume_unwind(Box::new("the user's own"));
-    }
-    fn enter(&self, _: &tracing::span::Id) {}
-    fn exit(&self, _: &tracing::span::Id) {}
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,14 +3,18 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex, Once},
+    sync::{Arc, Mutex},
 };
 
 use tracing::{
-    Event, Metadata, Subscriber,
+    Event, Metadata,
     field::{Field, Visit},
     span,
     subscriber::DefaultGuard,
+};
+use tracing_subscriber::{
+    Layer, Registry,
+    layer::{Context, SubscriberExt},
 };
 
 /// The page that lists all events and metrics.
@@ -24,6 +28,13 @@ pub struct Logged {
 }
 
 impl Logged {
+    fn new(metadata: &Metadata<'_>) -> Self {
+        Self {
+            level: metadata.level().to_string(),
+            fields: BTreeMap::new(),
+        }
+    }
+
     pub fn name(&self) -> &str {
         self.get("message")
     }
@@ -48,14 +59,14 @@ impl Visit for Logged {
     }
 }
 
-/// Installs `subscriber` for this thread.
-#[allow(dead_code)] // Not every binary has one of its own.
-pub fn set_default(subscriber: impl Subscriber + Send + Sync + 'static) -> DefaultGuard {
-    DEAF.call_once(|| {
-        // An existing global subscriber serves just as well.
-        let _ = tracing::subscriber::set_global_default(Deaf);
-    });
-    tracing::subscriber::set_default(subscriber)
+/// Installs `layer` for this thread.
+pub fn set_default(layer: impl Layer<Registry> + Send + Sync) -> DefaultGuard {
+    // A bare registry enables every event and ignores it. Without a global subscriber, `tracing`
+    // may cache a callsite as disabled if another thread first reaches it while `layer` is being
+    // installed. An existing global subscriber serves just as well.
+    let _ = tracing::subscriber::set_global_default(Registry::default());
+
+    tracing::subscriber::set_default(Registry::default().with(layer))
 }
 
 /// Captures the events of this thread. Spans are stored as events.
@@ -98,65 +109,35 @@ impl Listener {
     }
 }
 
-impl Subscriber for Listener {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+/// The position of a span in the listener's list.
+struct Position(usize);
+
+impl Layer<Registry> for Listener {
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, Registry>) -> bool {
         metadata.target() == "redlock_fifo"
     }
 
-    fn new_span(&self, attributes: &span::Attributes<'_>) -> span::Id {
-        let mut told = Logged::default();
-        attributes.record(&mut told);
+    fn on_new_span(&self, fields: &span::Attributes<'_>, id: &span::Id, cx: Context<'_, Registry>) {
+        let mut told = Logged::new(fields.metadata());
+        fields.record(&mut told);
+
         let mut all = self.0.lock().unwrap();
-        told.level = attributes.metadata().level().to_string();
+        let span = cx.span(id).expect("an open span");
+        span.extensions_mut().insert(Position(all.len()));
         all.push(told);
-        span::Id::from_u64(all.len() as u64)
     }
 
-    fn record(&self, id: &span::Id, values: &span::Record<'_>) {
-        let mut all = self.0.lock().unwrap();
-        values.record(&mut all[id.into_u64() as usize - 1]);
+    fn on_record(&self, id: &span::Id, fields: &span::Record<'_>, cx: Context<'_, Registry>) {
+        let span = cx.span(id).expect("an open span");
+        let position = span.extensions().get::<Position>().expect("a position").0;
+        fields.record(&mut self.0.lock().unwrap()[position]);
     }
 
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-
-    fn event(&self, event: &Event<'_>) {
-        let mut told = Logged {
-            level: event.metadata().level().to_string(),
-            ..Logged::default()
-        };
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, Registry>) {
+        let mut told = Logged::new(event.metadata());
         event.record(&mut told);
         self.0.lock().unwrap().push(told);
     }
-
-    fn enter(&self, _: &span::Id) {}
-
-    fn exit(&self, _: &span::Id) {}
-}
-
-static DEAF: Once = Once::new();
-
-/// A global subscriber that enables every event and ignores it. Without one, `tracing` may cache a
-/// callsite as disabled if another thread first reaches it while a listener is being installed.
-struct Deaf;
-
-impl Subscriber for Deaf {
-    fn enabled(&self, _: &Metadata<'_>) -> bool {
-        true
-    }
-
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-
-    fn event(&self, _: &Event<'_>) {}
-
-    fn enter(&self, _: &span::Id) {}
-
-    fn exit(&self, _: &span::Id) {}
 }
 
 /// The parts of `text` between backticks.
