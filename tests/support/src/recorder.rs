@@ -1,4 +1,7 @@
 //! Records metrics, and checks each against the page that lists them.
+//!
+//! The `DebuggingRecorder` of metrics-util would not do. Its snapshots reset all values, leave out
+//! metrics that are described but not yet used, and do not show whether a gauge was set.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,16 +15,26 @@ use metrics::{
 
 use crate::events::{PAGE, code};
 
-/// The recorded values by name and labels, and the names of the described metrics. Counters and
-/// gauges keep a sum, and histograms keep every value.
+/// What a recorder has received.
 #[derive(Default)]
-pub struct Ledger(Mutex<BTreeMap<String, Vec<f64>>>, Mutex<BTreeSet<String>>);
+pub struct Ledger {
+    /// The values by name and labels. Counters and gauges keep a sum, and histograms keep every
+    /// value.
+    series: Mutex<BTreeMap<String, Vec<f64>>>,
+    /// The names of the described metrics.
+    described: Mutex<BTreeSet<String>>,
+}
 
-struct Entry(Arc<Ledger>, String);
+/// The handle of one series in a ledger.
+struct Entry {
+    ledger: Arc<Ledger>,
+    name: String,
+}
 
 impl Entry {
     fn values(&self, change: impl FnOnce(&mut Vec<f64>)) {
-        change(self.0.0.lock().unwrap().entry(self.1.clone()).or_default());
+        let mut series = self.ledger.series.lock().unwrap();
+        change(series.entry(self.name.clone()).or_default());
     }
 
     fn add(&self, value: f64) {
@@ -62,33 +75,30 @@ impl HistogramFn for Entry {
     }
 }
 
+/// A recorder that writes to a ledger.
 pub struct Recorded(pub Arc<Ledger>);
 
 impl Recorded {
     fn described(&self, key: &KeyName, kind: &str) {
         assert_eq!(listed().get(key.as_str()), Some(&kind), "{key:?}");
-        let mut all = self.0.1.lock().unwrap();
+        let mut all = self.0.described.lock().unwrap();
         all.insert(key.as_str().to_owned());
     }
 
+    /// Returns the handle of `key`, under a name such as `waiters{mode=shared}`.
     fn entry(&self, key: &Key) -> Arc<Entry> {
-        let labels = key
+        let name = key.name();
+        assert!(listed().contains_key(name), "{name} is not listed");
+
+        let name = name.strip_prefix("redlock_fifo_").expect("our prefix");
+        let labels: Vec<_> = key
             .labels()
-            .map(|label| format!("{}={}", label.key(), label.value()));
-        let labels: Vec<_> = labels.collect();
-        assert!(
-            listed().contains_key(key.name()),
-            "{} is not listed",
-            key.name()
-        );
-        let name = key
-            .name()
-            .strip_prefix("redlock_fifo_")
-            .expect("our prefix");
-        Arc::new(Entry(
-            self.0.clone(),
-            format!("{name}{{{}}}", labels.join(",")),
-        ))
+            .map(|label| format!("{}={}", label.key(), label.value()))
+            .collect();
+        Arc::new(Entry {
+            ledger: self.0.clone(),
+            name: format!("{name}{{{}}}", labels.join(",")),
+        })
     }
 }
 
@@ -129,7 +139,7 @@ pub fn listed() -> BTreeMap<&'static str, &'static str> {
 
 impl Ledger {
     pub fn values(&self, name: &str) -> Vec<f64> {
-        let all = self.0.lock().unwrap();
+        let all = self.series.lock().unwrap();
         let known: BTreeSet<_> = all.keys().collect();
         all.get(name)
             .unwrap_or_else(|| panic!("no {name} in {known:?}"))
@@ -137,7 +147,7 @@ impl Ledger {
     }
 
     pub fn described(&self) -> BTreeSet<String> {
-        self.1.lock().unwrap().clone()
+        self.described.lock().unwrap().clone()
     }
 
     pub fn sum(&self, name: &str) -> f64 {
