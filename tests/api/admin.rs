@@ -27,6 +27,7 @@ async fn a_label_shows_whatever_it_looks_like() {
         .acquire_many(2, TTL)
         .await
         .unwrap();
+
     let permits = redlock.admin().inspect("sample").await.unwrap().holders()[0].mode();
     assert!(matches!(
         permits,
@@ -37,6 +38,7 @@ async fn a_label_shows_whatever_it_looks_like() {
         }
     ));
     permit.release().await.unwrap();
+
     for label in [
         "10.0.3.7:8080",
         "x:shared",
@@ -51,6 +53,7 @@ async fn a_label_shows_whatever_it_looks_like() {
                 Mode::Shared => redlock.lock("r", TTL).shared(),
                 _ => redlock.semaphore("r", 3).acquire_many(2, TTL),
             };
+
             let guard = request(mode).label(label).await.unwrap();
             let next = if mode == Mode::Shared {
                 Mode::Exclusive
@@ -58,6 +61,7 @@ async fn a_label_shows_whatever_it_looks_like() {
                 mode
             };
             let mut ticket = request(next).label(label).enqueue().await.unwrap();
+
             let seen = redlock.admin().inspect("r").await.unwrap();
             let ([holder], [waiter]) = (seen.holders(), seen.waiters()) else {
                 panic!("{seen:?}")
@@ -70,10 +74,12 @@ async fn a_label_shows_whatever_it_looks_like() {
                 (waiter.label(), waiter.mode(), seen.queue_length()),
                 (Some(label), next, 1)
             );
+
             drop(guard);
             ticket.acquire().await.unwrap().release().await.unwrap();
         }
     }
+
     for label in ["", "a\tb", &"x".repeat(257)] {
         let error = redlock.lock("r", TTL).label(label).await.unwrap_err();
         assert!(
@@ -98,6 +104,7 @@ async fn a_watch_reports_each_change_and_outlasts_an_outage() {
     let follower = client(&cluster).await;
     let mut leaders = follower.admin().watch("r");
     assert_eq!(next(&mut leaders).await, []);
+
     let first = redlock.lock("r", TTL).label("first").await.unwrap();
     let second = tokio::spawn(redlock.lock("r", TTL).label("second"));
     assert_eq!(labels(&next(&mut leaders).await), ["first"]);
@@ -105,6 +112,7 @@ async fn a_watch_reports_each_change_and_outlasts_an_outage() {
         timeout(3 * TTL, leaders.next()).await.is_err(),
         "a renewal is no change"
     );
+
     drop(first);
     let _second = second.await.unwrap().unwrap();
     assert_eq!(labels(&next(&mut leaders).await), ["second"]);
@@ -117,6 +125,7 @@ async fn a_watch_reports_each_change_and_outlasts_an_outage() {
         timeout(secs(2), leaders.next()).await.is_err(),
         "one error for an outage"
     );
+
     for node in cluster.servers() {
         node.resume();
     }
@@ -138,6 +147,7 @@ async fn revoke_reports_success_only_if_the_lease_is_over() {
     let redlock = client(&cluster).await;
     let admin = redlock.admin();
     let guard = redlock.lock("r", TTL).await.unwrap();
+
     sleep(secs(1)).await;
     let id = admin.inspect("r").await.unwrap().holders()[0]
         .id()
@@ -149,6 +159,7 @@ async fn revoke_reports_success_only_if_the_lease_is_over() {
     }
     let unknown = admin.revoke("r", &id, Handoff::Now).await.unwrap_err();
     assert!(matches!(unknown.kind(), ErrorKind::NoQuorum { .. }));
+
     for node in cluster.servers().skip(1) {
         node.refuse_writes(false);
     }

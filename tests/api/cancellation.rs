@@ -118,10 +118,12 @@ impl Scene {
             "{case}: {:?}",
             start.elapsed()
         );
+
         drop(guard);
         fault.heal(&self.cluster);
         self.client.shutdown(TIMEOUT).await.unwrap();
         self.next.shutdown(TIMEOUT).await.unwrap();
+
         for node in self.cluster.servers() {
             assert!(
                 node.keys_in_use().is_empty(),
@@ -147,6 +149,7 @@ async fn poll_and_drop<F: Future>(polls: usize, future: F) -> Option<F::Output> 
             sleep(Duration::from_millis(1)).await;
         }
     }
+
     None
 }
 
@@ -163,6 +166,7 @@ async fn sweep<P, T>(
             let case = format!("{fault:?}, dropped after {polls} polls");
             let scene = Scene::new().await;
             let mut prepared = prepare(&scene).await;
+
             // Let the votes beyond the quorum arrive as well.
             settle().await;
             fault.befall(&scene.cluster);
@@ -174,6 +178,7 @@ async fn sweep<P, T>(
                 break;
             }
         }
+
         assert!(
             finished || !fault.spares_a_quorum(),
             "{fault:?}: it never came to an end"
@@ -314,6 +319,7 @@ async fn acquire_called_again_keeps_the_place() {
             let (held, mut first) = queue(&scene).await;
             let mut second = scene.next.lock("r", TTL).enqueue().await.unwrap();
             settle().await;
+
             fault.befall(&scene.cluster);
             let release = tokio::spawn(async move {
                 sleep(Duration::from_millis(5)).await;
@@ -329,6 +335,7 @@ async fn acquire_called_again_keeps_the_place() {
                 },
             };
             assert!(guard.is_held());
+
             release.await.unwrap().unwrap();
             drop(guard);
             second.acquire().await.unwrap().release().await.unwrap();
@@ -361,6 +368,7 @@ async fn lock_all_while_one_after_the_other_is_released() {
             .expect("they are free");
         Some(held)
     };
+
     let act = async |scene: &Scene, held: &mut Option<_>| {
         let mut all = scene.client.lock_all(["q", "r", "s", "t"], TTL);
         tokio::select! {
@@ -384,6 +392,7 @@ async fn acquire_of_a_semaphore() {
             }
             permits
         };
+
         let act = async |scene: &Scene, permits: &mut Vec<_>| {
             let mut permit = scene.client.semaphore("r", 2).acquire(TTL);
             tokio::select! {
@@ -405,11 +414,14 @@ async fn c4_an_unpolled_lock_all_that_waits_for_its_last_name_blocks_nobody() {
         let mut all = Box::pin(scene.client.lock_all(["q", "r", "s"], TTL).wait_forever());
         let wait = tokio::time::timeout(Duration::from_secs(polled), &mut all);
         assert!(wait.await.is_err(), "one of them is held");
+
         let start = tokio::time::Instant::now();
         let guard = scene.next.lock_all(["q", "s"], TTL).await.unwrap();
         assert!(start.elapsed() <= EPHEMERAL, "{:?}", start.elapsed());
+
         let behind = scene.next.lock("q", TTL).enqueue().await.unwrap();
         drop((guard, held));
+
         // The `lock_all` call is first in the queue again.
         drop(all.await.unwrap());
         drop(behind);
@@ -479,6 +491,7 @@ async fn shutdown_called_again_waits_for_the_same_work() {
                 .await
                 .is_none()
         );
+
         let refused = scene.client.lock("r", TTL).await;
         assert!(matches!(refused.kind(), Err(ErrorKind::ShutDown)));
         scene.finish(NodeFault::AllHang, "shut down").await;
@@ -509,14 +522,17 @@ async fn aborted_tasks_leave_the_queue_and_release() {
     });
     let waiter = tokio::spawn(scene.client.lock("r", TTL));
     let mut next = scene.next.lock("r", TTL).enqueue().await.unwrap();
+
     sleep(Duration::from_secs(1)).await;
     waiter.abort();
     holder.abort();
     assert!(waiter.await.unwrap_err().is_cancelled());
     assert!(holder.await.unwrap_err().is_cancelled());
+
     let start = tokio::time::Instant::now();
     let guard = next.acquire().await.unwrap();
     assert_eq!(start.elapsed(), Duration::ZERO);
+
     drop(guard);
     scene.finish(NodeFault::None, "aborted").await;
 }
@@ -530,6 +546,7 @@ async fn children_learn_that_the_guard_is_gone() {
     let before = dropped.lost();
     settle().await;
     assert!(watchers.iter().all(|watcher| !watcher.is_finished()));
+
     drop(dropped);
     released.release().await.unwrap();
     for watcher in watchers {

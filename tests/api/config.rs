@@ -37,6 +37,7 @@ fn every_key_reaches_its_setting() {
         fifo_ephemeral_ttl = "4s"
         "#,
     );
+
     let expected = FifoRedlock::builder()
         .nodes(["redis://a", "redis://b", "redis://c"])
         .client_name("web-1")
@@ -76,6 +77,7 @@ fn mistakes_are_refused() {
             .unwrap_err()
             .contains("unknown field `wait_timout`")
     );
+
     for (line, says) in [
         ("wait_timeout = 10", "`wait_timeout` must be a duration"),
         ("max_hold = '10'", "`max_hold` must be a duration"),
@@ -95,6 +97,7 @@ fn mistakes_are_refused() {
         assert!(error.contains(says), "{line}: {error}");
     }
     assert!(read("").unwrap_err().contains("missing field `nodes`"));
+
     let error =
         Builder::from(read("nodes = 'redis://a'\nusername = 'ann'").unwrap()).connect_lazy();
     assert!(matches!(
@@ -111,6 +114,7 @@ fn a_password_is_never_shown() {
     let config =
         read("nodes = ['redis://:1234567@a', 'redis://:1234567@']\npassword = '1234567'").unwrap();
     let mut texts = vec![format!("{config:?}"), shown(config.clone())];
+
     texts.push(format!(
         "{:?}",
         Builder::from(config).connect_lazy().unwrap_err()
@@ -124,6 +128,7 @@ fn a_password_is_never_shown() {
     let sections =
         toml::from_str::<std::collections::BTreeMap<String, Config>>("lock = 'redis://:1234567@a'");
     texts.push(sections.unwrap_err().message().to_owned());
+
     assert!(
         texts.iter().all(|text| !text.contains("1234567")),
         "{texts:#?}"

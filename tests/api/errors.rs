@@ -20,17 +20,20 @@ async fn a_wait_times_out_after_the_configured_number_of_polls() {
         .await
         .unwrap();
     let _guard = client.lock("shorts", TTL).await.unwrap();
+
     let outcome = client.lock("shorts", TTL).await;
     assert!(
         matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
         "{outcome:?}"
     );
+
     let mut ticket = client.lock("shorts", TTL).enqueue().await.unwrap();
     let outcome = ticket.acquire().await;
     assert!(
         matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
         "{outcome:?}"
     );
+
     let outcome = ticket.acquire().await;
     assert!(
         matches!(outcome.kind(), Err(ErrorKind::InvalidArgument(_))),
@@ -51,11 +54,13 @@ async fn a_full_queue_is_reported_as_full() {
     let _first = client.lock("shorts", TTL).enqueue().await.unwrap();
     let _second = client.lock("shorts", TTL).enqueue().await.unwrap();
     settle().await;
+
     let outcome = client.lock("shorts", TTL).enqueue().await;
     assert!(
         matches!(outcome.kind(), Err(ErrorKind::QueueFull { waiting: 2, .. })),
         "{outcome:?}"
     );
+
     let outcome = client.lock("shorts", TTL).wait_timeout(millis(300)).await;
     assert!(
         matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
@@ -82,6 +87,7 @@ async fn missing_nodes_are_named() {
         .await
         .map(drop);
     let inspected = client.admin().inspect("shorts").await.map(drop);
+
     for outcome in [locked, tried, queued, inspected] {
         let Err(ErrorKind::NoQuorum {
             needed, failures, ..
@@ -121,6 +127,7 @@ async fn a_client_that_is_shut_down_says_so() {
             "{outcome:?}"
         );
     }
+
     mine.verify().await.unwrap();
     mine.release().await.unwrap();
     shutdown.await.unwrap();
@@ -166,6 +173,7 @@ async fn a_held_lock_excludes_and_the_second_caller_learns_why() {
     let other = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).await.unwrap();
     let refused = other.lock("shorts", TTL).wait_timeout(secs(2)).await;
+
     match *refused.unwrap_err().kind() {
         ErrorKind::TimedOut {
             position,

@@ -44,6 +44,7 @@ async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
     let head = redlock.lock("r", TTL).enqueue().await.expect("room");
     let mut waiter = redlock.lock("r", TTL).enqueue().await.expect("room");
     drop(head);
+
     // Longer than the first waiter's poll interval. This waiter does not know that it is first.
     sleep(secs(1)).await;
     let calls = || cluster.servers().map(|node| node.call_count()).sum::<u64>();
@@ -71,9 +72,11 @@ async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Du
         let builder = builder.fifo_retry_delay(TTL).fifo_ephemeral_ttl(TTL);
         builder.connect().await.expect("memory nodes")
     };
+
     let holder = client().await;
     let waiter = client().await;
     let held = holder.lock("r", TTL * 10).await.expect("it is free");
+
     sleep(secs(1)).await;
     let start = Instant::now();
     let lock = async {
@@ -125,6 +128,7 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
         let one = client(&cluster).await;
         let two = client(&cluster).await;
         let held = one.lock("r", ttl).await.unwrap();
+
         tokio::spawn(async move {
             sleep(waited).await;
             drop(held);
@@ -135,11 +139,13 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
             "after {waited:?}: {:?}",
             guard.remaining()
         );
+
         let left: Vec<_> = cluster.servers().map(|node| node.ttl("r")).collect();
         assert!(
             left.iter().all(|left| *left > Some(ttl - millis(100))),
             "{left:?}"
         );
+
         advance(secs(7)).await;
         assert!(guard.is_held());
     }
@@ -167,6 +173,7 @@ async fn s1_a_deletion_on_one_node_after_a_handoff_lets_no_waiter_in() {
                 let guard = handed_over(&cluster, ttl).await;
                 let lock = waiting.lock("r", ttl).wait_forever();
                 let waiter = tokio::spawn(lock);
+
                 sleep(millis(moment)).await;
                 cluster.server(place).delete("r");
                 sleep(ttl).await;
@@ -174,6 +181,7 @@ async fn s1_a_deletion_on_one_node_after_a_handoff_lets_no_waiter_in() {
                     guard.is_held() && !waiter.is_finished(),
                     "{ttl:?}: deleted on node {place} after {moment} ms"
                 );
+
                 guard.release().await.unwrap();
                 waiter.await.unwrap().unwrap().release().await.unwrap();
             }
@@ -196,6 +204,7 @@ async fn l5_a_lease_that_was_handed_over_survives_a_restart_of_any_node_at_any_t
                     sleep(secs(moment)).await;
                     cluster.server(place).restart();
                     sleep(2 * ttl).await;
+
                     assert!(
                         guard.is_held(),
                         "{ttl:?}, {latencies:?}: node {place} restarted {moment} s after the handoff"
@@ -236,6 +245,7 @@ async fn l3_a_handoff_does_not_chase_the_tickets_of_newcomers() {
             let two = client(&cluster).await;
             let guard = one.lock("r", TTL).await.unwrap();
             let next = tokio::spawn(two.lock("r", TTL).wait_forever());
+
             sleep(millis(1000)).await;
             let newcomers = newcomers(&cluster, latencies, millis(every));
             sleep(millis(300 + phase)).await;

@@ -25,25 +25,30 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     assert_ready(&redlock, true).await;
+
     // The last look has prompted a heartbeat.
     for node in cluster.servers() {
         node.pause();
     }
     sleep(secs(5)).await;
     assert_ready(&redlock, false).await;
+
     for node in cluster.servers() {
         node.resume();
     }
     sleep(TTL).await;
     cluster.server(0).stop();
     assert_ready(&redlock, true).await;
+
     cluster.server(1).refuse_writes(true);
     sleep(IDLE_HEARTBEAT).await;
     assert_ready(&redlock, false).await;
+
     cluster.server(0).restart();
     sleep(secs(10)).await;
     assert_ready(&redlock, false).await;
     let report = redlock.health().to_string();
+
     for part in [
         "not ready: too few nodes can vote; redis://memory-0:6379/0: the server started recently, so locks resume in 2",
         "; redis://memory-1:6379/0: the server refuses commands with MISCONF (it cannot write to its disk);",
@@ -51,6 +56,7 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     ] {
         assert!(report.contains(part), "{report}");
     }
+
     sleep(GRACE).await;
     assert_ready(&redlock, true).await;
     cluster.server(1).refuse_writes(false);
@@ -62,6 +68,7 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
             .iter()
             .all(|node| node.problem().is_none())
     );
+
     redlock.shutdown(TTL).await.unwrap();
     assert_ready(&redlock, false).await;
 }
@@ -101,6 +108,7 @@ async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
         node.restart();
     }
     drop((lock.await.unwrap().unwrap(), ticket.await.unwrap().unwrap()));
+
     assert_eq!(
         began.elapsed().as_secs(),
         7,

@@ -59,6 +59,7 @@ async fn s1_a_lease_whose_quorum_is_gone_does_not_come_back() {
         let first = client(&cluster).await;
         let second = client(&cluster).await;
         let guard = first.lock("r", TTL).await.unwrap();
+
         for (node, lag) in cluster.servers().zip(lags) {
             node.set_latency(millis(lag));
             node.delete("r");
@@ -119,16 +120,19 @@ async fn a_lease_that_is_revoked_node_by_node_names_that_cause() {
             let id = operator.admin().inspect("r").await.unwrap().holders()[0]
                 .id()
                 .to_owned();
+
             for (node, latency) in cluster.servers().zip(latencies) {
                 node.set_latency(millis(latency));
             }
             let taken = tokio::spawn(async move { operator.admin().revoke("r", &id, how).await });
             settle().await;
             lengthen(&cluster, Duration::ZERO);
+
             // A holder that notices early releases the other nodes before the operator reaches
             // them.
             let taken = taken.await.unwrap().unwrap();
             assert!(taken || latencies[1] > 0 && !guard.is_held(), "{taken:?}");
+
             let lost = timeout(ttl, guard.lost()).await;
             assert_eq!(lost, Ok(LeaseLost::Revoked), "{how:?}, {latencies:?}");
         }
@@ -148,11 +152,13 @@ async fn s5_a_ttl_above_the_grace_is_stored_in_full_but_valid_for_one_grace_at_a
             .await
             .unwrap();
         sleep(millis(100)).await;
+
         assert!(
             cluster
                 .servers()
                 .all(|node| node.ttl("r") > Some(ttl - secs(1)))
         );
+
         for _ in 0..20 {
             assert!(
                 (GRACE / 2..GRACE).contains(&guard.remaining()),
@@ -161,6 +167,7 @@ async fn s5_a_ttl_above_the_grace_is_stored_in_full_but_valid_for_one_grace_at_a
             );
             sleep(secs(7)).await;
         }
+
         // A majority could restart while the holder is cut off, so the lease must end within a
         // grace.
         for node in cluster.servers() {
@@ -219,6 +226,7 @@ async fn an_extension_gives_what_was_asked_for() {
         let cluster = nodes(&[2; 3]);
         let blocked = cluster.server(1);
         assert!(blocked.set_nx("r", "another", 100 * TTL));
+
         let redlock = FifoRedlock::builder()
             .memory(&cluster)
             .clock_drift_factor(drift)
@@ -227,6 +235,7 @@ async fn an_extension_gives_what_was_asked_for() {
         let guard = redlock.lock("r", TTL).auto_extend(auto_extend).await;
         let guard = guard.unwrap();
         sleep(millis(100)).await;
+
         cluster.server(0).set_latency(millis(far));
         cluster.server(2).set_latency(millis(400));
         let start = Instant::now();
@@ -236,6 +245,7 @@ async fn an_extension_gives_what_was_asked_for() {
         });
         guard.extend(GRACE).await.unwrap();
         let valid = GRACE.mul_f64(1.0 - drift) - millis(5) - start.elapsed();
+
         let validity = guard.remaining();
         assert!(
             validity >= valid,
@@ -250,6 +260,7 @@ async fn l6_an_extension_reaches_the_nodes_beyond_the_quorum_as_well() {
         let cluster = nodes(&latencies);
         let redlock = client(&cluster).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
+
         sleep(millis(200)).await;
         guard.extend(4 * TTL).await.unwrap();
         guard.set_auto_extend(false);
@@ -269,12 +280,14 @@ async fn l6_a_short_extension_costs_no_lease_that_is_renewed() {
     let cluster = nodes(&[150; 3]);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", millis(10_000)).await.unwrap();
+
     guard.extend(millis(100)).await.unwrap();
     let mut lost = guard.lost();
     assert!(
         timeout(millis(60_000), &mut lost).await.is_err(),
         "it is lost"
     );
+
     // The future may be polled again after it has completed.
     guard.release().await.unwrap();
     assert_eq!((&mut lost).await, LeaseLost::Released);
@@ -287,12 +300,14 @@ async fn l6_a_no_quorum_error_never_reports_a_quorum_of_replies() {
         let cluster = MemoryDeployment::new(nodes);
         let redlock = with_defaults(&cluster).await;
         let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
+
         sleep(millis(50)).await;
         cluster.server(0).stop();
         for node in 1..=nodes / 2 {
             cluster.server(node).delete("r");
         }
         let asked = [guard.verify().await, guard.extend(TTL).await];
+
         for outcome in asked {
             match outcome.kind() {
                 Err(ErrorKind::NoQuorum { agreed, needed, .. }) => {
@@ -316,11 +331,13 @@ async fn c3_a_release_that_arrives_after_the_lease_has_run_out_is_no_loss() {
                 node.set_latency(millis(latency));
             }
         };
+
         let guard = lock("r").await.unwrap();
         sleep(guard.remaining() - millis(left)).await;
         set_latency(latency);
         assert!(guard.is_held());
         assert_eq!(guard.release().await, Ok(()));
+
         set_latency(0);
         let value = lock("other").run(async |lease| {
             sleep(lease.remaining() - millis(left)).await;
@@ -343,9 +360,11 @@ async fn l5_releasing_a_valid_lease_reports_no_loss() {
         sleep(millis(after)).await;
         cluster.server(2).resume();
         cluster.server(1).restart();
+
         // The client reconnects meanwhile.
         sleep(millis(10)).await;
         assert!(guard.is_held());
+
         let released = guard.release().await;
         released.unwrap_or_else(|error| panic!("after {after} ms: {error}"));
     }
@@ -357,6 +376,7 @@ async fn an_expired_lock_cannot_be_extended() {
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", millis(500)).auto_extend(false).await;
     let guard = guard.unwrap();
+
     sleep(millis(500) + Duration::from_millis(250)).await;
     assert_eq!(
         guard.extend(TTL).await.kind(),
@@ -413,11 +433,14 @@ async fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
     let client = with_defaults(&cluster).await;
     let guard = client.lock("pants", TTL).auto_extend(false).await.unwrap();
     settle().await;
+
     cluster.server(0).delete("pants");
     cluster.server(1).delete("pants");
     guard.verify().await.unwrap();
+
     // The client repairs a minority, but not a majority.
     settle().await;
+
     // Let the minority's repair finish, so that it cannot restore a key deleted below.
     sleep(millis(500)).await;
     for node in 0..3 {
@@ -436,6 +459,7 @@ async fn without_a_quorum_the_outcome_is_unknown_and_the_lease_lives_on() {
     let client = with_defaults(&cluster).await;
     let ttl = Duration::from_secs(3);
     let guard = client.lock("pants", ttl).auto_extend(false).await.unwrap();
+
     cluster.server(0).stop();
     cluster.server(1).stop();
     let unknown = guard.verify().await;
@@ -443,6 +467,7 @@ async fn without_a_quorum_the_outcome_is_unknown_and_the_lease_lives_on() {
         matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })),
         "{unknown:?}"
     );
+
     let unknown = guard.extend(ttl).await;
     assert!(
         matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })),

@@ -19,6 +19,7 @@ async fn l1_a_wait_timeout_of_zero_is_one_attempt() {
         let lock = || redlock.lock("r", TTL).wait_timeout(Duration::ZERO);
         let _guard = lock().await.expect("it is free");
         let start = Instant::now();
+
         let refused = lock().await;
         assert!(
             matches!(refused.kind(), Err(ErrorKind::TimedOut { .. })),
@@ -29,6 +30,7 @@ async fn l1_a_wait_timeout_of_zero_is_one_attempt() {
             "{:?}",
             start.elapsed()
         );
+
         let all = redlock
             .lock_all(["a", "b"], TTL)
             .wait_timeout(Duration::ZERO);
@@ -54,6 +56,7 @@ async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_wait
         .unwrap();
     let _held = holder.lock("r", TTL).await.unwrap();
     lengthen(&cluster, millis(100));
+
     for kind in ["permit", "lock", "shared", "all"] {
         let start = Instant::now();
         let outcome = match kind {
@@ -74,6 +77,7 @@ async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_wait
             }
         };
         let took = start.elapsed();
+
         let Err(ErrorKind::TimedOut { waited, .. }) = outcome.kind() else {
             panic!("{kind}: {outcome:?}");
         };
@@ -98,6 +102,7 @@ async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
             .memory(&cluster)
             .restart_grace(secs(2));
         let redlock = builder.connect().await.unwrap();
+
         for node in cluster.servers() {
             if down {
                 node.stop()
@@ -105,9 +110,11 @@ async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
                 node.pause()
             };
         }
+
         advance(secs(3)).await;
         let lock = tokio::spawn(redlock.lock("r", TTL).wait_timeout(TTL));
         sleep(secs(2)).await;
+
         for node in cluster.servers() {
             if down {
                 node.restart()
@@ -115,6 +122,7 @@ async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
                 node.resume()
             };
         }
+
         drop(lock.await.unwrap().expect("the nodes are back in time"));
     }
 }
@@ -167,6 +175,7 @@ async fn hung_nodes_cost_no_more_than_the_timeout() {
         "{outcome:?}"
     );
     assert_eq!(start.elapsed(), patience);
+
     let outcome = client.lock("other", TTL).wait_timeout(TTL).await;
     assert!(
         matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
@@ -182,6 +191,7 @@ async fn a_request_in_flight_at_the_timeout_is_not_a_node_failure() {
     for node in cluster.servers() {
         node.set_latency(millis(150));
     }
+
     for millis in (200..1000).step_by(50) {
         let patience = Duration::from_millis(millis);
         let outcome = client.lock("r", TTL).wait_timeout(patience).await;
@@ -220,11 +230,13 @@ async fn a_timeout_below_the_round_trip_aborts_no_round() {
         let builder = builder.retry_delay(millis(pause));
         let builder = builder.fifo_retry_count(1).fifo_retry_delay(millis(0));
         let client = builder.connect().await.expect("memory nodes");
+
         // These are more requests than the client sends at once.
         let locks = (0..100).map(|n| client.lock(format!("l{n}"), TTL).into_future());
         let guards = join_all(locks).await;
         let refused = guards.iter().find_map(|guard| guard.as_ref().err());
         assert_eq!(refused, None, "{pause} ms, {latency} ms away");
+
         let tried = client.try_lock("l0", TTL).await;
         assert!(matches!(tried, Ok(None)), "{tried:?}");
         let ticket = client.lock("l0", TTL).enqueue().await.expect("recorded");
@@ -257,6 +269,7 @@ async fn l1_a_timeout_with_overdue_replies_reports_that_no_node_replied() {
         for node in cluster.servers() {
             node.pause();
         }
+
         for _ in 0..3 {
             let lock = redlock.lock("r", TTL).wait_timeout(millis(patience));
             match lock.await.kind() {
@@ -277,6 +290,7 @@ async fn no_quorum_says_how_many_nodes_replied() {
     let other = with_defaults(&cluster).await;
     let guard = other.lock("r", millis(10_000)).await.unwrap();
     sleep(millis(1000)).await;
+
     cluster.server(0).restart();
     sleep(millis(8000)).await; // The holder is on node 0 again.
     cluster.server(2).set_latency(millis(2000));
@@ -313,6 +327,7 @@ async fn l1_every_call_ends_even_if_its_grant_cannot_be_completed() {
                 let _ = client.lock("r", ttl).enqueue().await;
                 let _ = client.lock("r", ttl).await;
             };
+
             let ended = tokio::time::timeout(most, calls).await;
             assert!(ended.is_ok(), "{latencies:?} ms away, {ttl:?}");
         }
@@ -341,10 +356,12 @@ async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
             .lock(name, Duration::from_millis(500))
             .auto_extend(false)
     };
+
     let released = brief("shorts").await.unwrap();
     let dropped = brief("trousers").await.unwrap();
     let shorts = other.lock("shorts", TTL).await.unwrap();
     let trousers = other.lock("trousers", TTL).await.unwrap();
+
     // A node that has not voted yet gets another request in the background.
     settle().await;
     let held = [values(&cluster, "shorts"), values(&cluster, "trousers")];
@@ -358,6 +375,7 @@ async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
         [values(&cluster, "shorts"), values(&cluster, "trousers")],
         held
     );
+
     shorts.verify().await.unwrap();
     trousers.verify().await.unwrap();
 }
@@ -390,6 +408,7 @@ async fn unrelated_names_do_not_block_each_other() {
         "a:queue",
         "b",
     ];
+
     let mut guards = Vec::new();
     for name in names {
         let guard = client.try_lock(name, TTL).await.unwrap();
@@ -398,6 +417,7 @@ async fn unrelated_names_do_not_block_each_other() {
     for name in names {
         assert!(client.try_lock(name, TTL).await.unwrap().is_none());
     }
+
     for suffix in ["queue", "waiters", "seq"] {
         let derived = format!("{{a}}:redlock-fifo:{suffix}");
         let refused = client.try_lock(derived, TTL).await;
@@ -428,6 +448,7 @@ async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
         matches!(refused.kind(), Err(ErrorKind::NoQuorum { needed: 51, .. })),
         "{refused:?}"
     );
+
     settle().await;
     assert!(cluster.servers().all(|node| node.keys_in_use().is_empty()));
 }

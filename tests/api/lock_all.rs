@@ -16,12 +16,14 @@ async fn calls_for(count: usize) -> [u64; 2] {
     let cluster = nodes(&[2; 3]);
     let redlock = client(&cluster).await;
     let names: Vec<_> = (0..count).map(|name| format!("r{name:03}")).collect();
+
     // Each name becomes free a little after the previous one, so no two are acquired together.
     for (name, place) in names.iter().zip(1..) {
         for node in cluster.servers() {
             assert!(node.set_nx(name, "other", place * millis(50)));
         }
     }
+
     let guard = redlock.lock_all(&names, TTL).await.unwrap();
     let waiting = cluster.server(0).call_count();
     sleep(3 * TTL).await;
@@ -49,11 +51,13 @@ async fn f6_c4_a_caller_that_is_seldom_polled_keeps_its_place() {
     let held = other.lock("a", TTL).await.unwrap();
     let mut all = redlock.lock_all(["a", "b"], TTL);
     assert!(timeout(millis(50), &mut all).await.is_err());
+
     let behind = tokio::spawn(other.lock("a", TTL));
     sleep(millis(6000)).await;
     held.release().await.unwrap();
     sleep(millis(1000)).await;
     assert!(!behind.is_finished());
+
     all.await.unwrap().release().await.unwrap();
     behind.await.unwrap().unwrap().release().await.unwrap();
 }
@@ -78,6 +82,7 @@ async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
     let other = client(&cluster).await;
     let mut held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(redlock.lock_all(["a", "b"], millis(300)));
+
     for _ in 0..60 {
         sleep(millis(100)).await;
         for node in cluster.servers() {
@@ -88,6 +93,7 @@ async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
         drop(held);
         held = next.acquire().await.unwrap();
     }
+
     let outcome = all.now_or_never().expect("it has ended").unwrap();
     let kinds = Vec::from_iter(test_support::causes(&outcome).iter().map(NodeError::kind));
     assert_eq!(kinds, [NodeErrorKind::NoLease; 3]);
@@ -117,9 +123,11 @@ async fn f6_a_call_keeps_its_leases_if_the_node_hangs_while_it_raises_its_token(
     let other = client(&cluster).await;
     let held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(redlock.lock_all(["a", "b"], TTL));
+
     sleep(secs(1)).await;
     let later = tokio::spawn(other.lock("a", TTL));
     sleep(secs(1)).await;
+
     // The handoff of "b" arrives with the reply to the release. The call then raises its token.
     held.release().await.unwrap();
     cluster.server(0).pause();
@@ -148,6 +156,7 @@ async fn a_guard_that_has_lost_one_name_renews_no_other() {
     let redlock = client(&nodes(&[2; 3])).await;
     let guard = redlock.lock_all(["a", "b"], TTL).await.unwrap();
     let seen = redlock.admin().inspect("a").await.unwrap();
+
     redlock
         .admin()
         .revoke("a", seen.holders()[0].id(), Handoff::AfterTtl)
@@ -155,6 +164,7 @@ async fn a_guard_that_has_lost_one_name_renews_no_other() {
         .unwrap();
     sleep(TTL / 2).await;
     assert!(!guard.is_held());
+
     guard.set_auto_extend(true);
     guard.extend(10 * TTL).await.unwrap_err();
     sleep(TTL).await;
@@ -184,6 +194,7 @@ async fn several_locks_are_acquired_and_released_together() {
     let other = with_defaults(&cluster).await;
     let guard = client.lock_all(["b", "a", "b"], TTL).await.unwrap();
     assert_eq!(guard.name(), "a");
+
     let before = guard.fencing_token();
     for name in ["a", "b"] {
         assert!(other.try_lock(name, TTL).await.unwrap().is_none());
@@ -196,6 +207,7 @@ async fn several_locks_are_acquired_and_released_together() {
             .unwrap()
             .is_none()
     );
+
     drop(
         other
             .lock("c", TTL)
@@ -211,6 +223,7 @@ async fn several_locks_are_acquired_and_released_together() {
         .unwrap()
         .expect("all free");
     assert!(guard.fencing_token() > before, "s2");
+
     guard.extend(TTL).await.unwrap();
     assert!(guard.is_held() && guard.remaining() > TTL / 2);
 }
@@ -223,14 +236,17 @@ async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_n
     let held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(client.lock_all(["a", "b", "c"], TTL));
     settle().await;
+
     let meanwhile = other.lock("c", TTL).await.unwrap();
     assert!(other.try_lock("a", TTL).await.unwrap().is_none());
+
     held.release().await.unwrap();
     settle().await;
     let mut later = other.lock("c", TTL).enqueue().await.unwrap();
     meanwhile.release().await.unwrap();
     let guard = all.await.unwrap().unwrap();
     assert!(later.acquire().now_or_never().is_none());
+
     let last = guard.fencing_token();
     guard.release().await.unwrap();
     assert!(later.acquire().await.unwrap().fencing_token() > last);
@@ -243,6 +259,7 @@ async fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
     let ttl = TTL / 10;
     let held = client.lock("b", TTL).await.unwrap();
     let all = client.lock_all(["a", "b"], ttl).auto_extend(false);
+
     let release = async {
         settle().await;
         sleep(ttl / 2).await;
@@ -260,6 +277,7 @@ async fn c5_a_caller_that_gives_up_on_several_locks_leaves_none_behind() {
     let client = with_defaults(&cluster).await;
     let other = with_defaults(&cluster).await;
     let held = other.lock("b", TTL).await.unwrap();
+
     let all = client
         .lock_all(["a", "b", "c"], TTL)
         .wait_timeout(millis(300))
@@ -268,6 +286,7 @@ async fn c5_a_caller_that_gives_up_on_several_locks_leaves_none_behind() {
         matches!(all.kind(), Err(ErrorKind::TimedOut { .. })),
         "{all:?}"
     );
+
     let free = other
         .lock_all(["a", "c"], TTL)
         .wait_timeout(TTL / 2)

@@ -30,6 +30,7 @@ async fn l6_f1_thousands_of_short_requests_are_served_in_order_beside_another_le
             tokio::spawn(async move { ticket.acquire().await.unwrap().fencing_token() })
         });
     let turns: Vec<_> = turns.collect();
+
     sleep(secs(1)).await;
     holder.release().await.unwrap();
     assert!(try_join_all(turns).await.unwrap().is_sorted());

@@ -21,6 +21,7 @@ async fn a_client_needs_a_quorum_to_begin_with() {
             .await
             .is_ok()
     );
+
     cluster.server(1).stop();
     let refused = FifoRedlock::builder().memory(&cluster).connect().await;
     let Err(BuildError::Unreachable { failures, .. }) = refused else {
@@ -35,6 +36,7 @@ async fn a_restart_fails_the_calls_in_flight() {
     let builder = FifoRedlock::builder().memory(&cluster);
     let builder = builder.restart_grace(Duration::ZERO);
     let redlock = builder.connect().await.unwrap();
+
     cluster.server(0).set_latency(Duration::from_secs(3600));
     drop(redlock.lock("a", TTL).await.unwrap());
     sleep(Duration::from_secs(1)).await;

@@ -55,6 +55,7 @@ async fn waiting_and_holding_are_measured() {
     let redlock = FifoRedlock::in_memory(3);
     let held = redlock.lock("a", TTL).await.unwrap();
     let mut next = redlock.lock("a", TTL).enqueue().await.unwrap();
+
     let gone = timeout(Duration::from_secs(1), redlock.lock("a", TTL)).await;
     assert!(gone.is_err());
     assert_eq!(
@@ -64,6 +65,7 @@ async fn waiting_and_holding_are_measured() {
         ),
         (1.0, 1.0)
     );
+
     sleep(Duration::from_secs(9)).await;
     held.release().await.unwrap();
     drop(next.acquire().await.unwrap());
@@ -90,6 +92,7 @@ async fn waiting_and_holding_are_measured() {
         ),
         (0.0, 0.0)
     );
+
     let margins = ledger.values("renewal_margin_ratio{mode=exclusive}");
     assert_eq!(
         ledger.sum("renewals_total{mode=exclusive}"),
@@ -115,6 +118,7 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
             "shared" => redlock.lock("a", TTL).shared(),
             _ => redlock.semaphore("a", 1).acquire(TTL),
         };
+
         let assert_one = |name: &str, other: &str| {
             let sums = MODES.map(|label| ledger.sum(&format!("{name}{{mode={label}{other}}}")));
             assert_eq!(
@@ -123,6 +127,7 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
                 "{name} of {mode}"
             );
         };
+
         // A reader does not wait for another reader.
         let first = if mode == "shared" {
             redlock.lock("a", TTL)
@@ -131,6 +136,7 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
         };
         let first = first.await.unwrap();
         let mut next = request().max_hold(3 * TTL).enqueue().await.unwrap();
+
         request()
             .wait_timeout(Duration::from_secs(1))
             .await
@@ -143,9 +149,11 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
         assert_one("handoffs_total", "");
         assert_one("holders", "");
         cluster.server(0).stop();
+
         // The stopped node's vote counts until it expires.
         sleep(2 * TTL).await;
         assert_one("bare_quorum_holders", "");
+
         held.lost().await;
         assert_one("leases_lost_total", ",cause=max_hold");
         assert_eq!(
@@ -167,6 +175,7 @@ async fn counters_are_exported_as_zero_before_their_first_event() {
     let rows = PAGE
         .lines()
         .filter(|line| line.contains("| counter |") || line.contains("| gauge |"));
+
     for row in rows.filter(|row| !row.contains("`node`")) {
         let codes = code(row);
         let name = codes[0].strip_prefix("redlock_fifo_").unwrap();
@@ -184,6 +193,7 @@ async fn counters_are_exported_as_zero_before_their_first_event() {
             }
         }
     }
+
     assert_eq!(
         ledger.described(),
         listed().into_keys().map(str::to_owned).collect()
@@ -204,6 +214,7 @@ async fn alerts_and_dashboard_name_what_is_exported() {
     let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
     let held = redlock.lock("a", TTL).await.unwrap();
+
     sleep(TTL).await;
     cluster.server(0).pause();
     sleep(TTL).await;
@@ -218,6 +229,7 @@ async fn alerts_and_dashboard_name_what_is_exported() {
             .filter(|name| name.starts_with("redlock_fifo_"))
             .collect::<BTreeSet<_>>()
     };
+
     let all: BTreeSet<_> = named(rules).union(&named(dashboard)).copied().collect();
     let starts = |name: &&str| {
         exported.lines().any(|line| {
@@ -225,6 +237,7 @@ async fn alerts_and_dashboard_name_what_is_exported() {
                 .is_some_and(|rest| rest.starts_with(['{', ' ']))
         })
     };
+
     // Memory nodes have no connections and no replicas.
     let of_servers = [
         "redlock_fifo_node_connections",
@@ -261,6 +274,7 @@ async fn what_goes_wrong_is_counted() {
         ledger.values("hold_seconds{mode=exclusive,end=lost}").len(),
         1
     );
+
     redlock.lock("a", TTL).await.unwrap_err();
     assert_eq!(
         ledger.sum("refusals_total{mode=exclusive,reason=no_quorum}"),
@@ -286,6 +300,7 @@ async fn what_goes_wrong_is_counted() {
         1.0,
         "it keeps its number"
     );
+
     drop((expired, forgotten));
     redlock.shutdown(TIMEOUT).await.unwrap();
     assert_eq!(
@@ -311,18 +326,21 @@ async fn split_votes_are_counted() {
             .server(place)
             .set_latency(Duration::from_millis(millis))
     };
+
     // Each client reaches a different node first.
     let first = tokio::spawn({
         slow(0, 2);
         slow(1, 20);
         one.lock("a", TTL)
     });
+
     tokio::task::yield_now().await;
     slow(0, 20);
     slow(1, 2);
     let second = tokio::spawn(two.lock("a", TTL));
     let served = async |lock: tokio::task::JoinHandle<_>| drop(lock.await.unwrap());
     tokio::join!(served(first), served(second));
+
     assert!(ledger.sum("split_votes_total{mode=exclusive}") >= 1.0);
     assert_eq!(
         ledger

@@ -30,12 +30,14 @@ async fn s4_a_request_to_a_hung_node_has_no_effect_when_the_node_wakes() {
     let cluster = MemoryDeployment::new(3);
     let one = client(&cluster).await;
     let two = client(&cluster).await;
+
     cluster.server(0).pause();
     let guard = one.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
     sleep(secs(2)).await;
     cluster.server(0).resume();
     assert_eq!(cluster.server(0).get("r"), None);
+
     let guard = two.lock("r", TTL).await.unwrap();
     assert!(cluster.servers().all(|node| node.get("r").is_some()));
     drop(guard);
@@ -98,15 +100,18 @@ async fn split_beside_a_node_that_hangs(differ: bool, hangs: bool) -> Duration {
         })
     };
     let start = Instant::now();
+
     // Nodes 0 and 1 vote for the first, and node 2 for the second.
     cluster.server(1).set_latency(millis(20));
     cluster.server(2).set_latency(millis(200));
     let one = ask(&clients[0]);
     sleep(millis(1)).await;
+
     cluster.server(2).set_latency(Duration::ZERO);
     let others = clients[1..].iter().map(|client| (ask(client), ()));
     let others: Vec<_> = others.collect();
     sleep(millis(14)).await;
+
     if hangs {
         cluster.server(1).pause();
     }
@@ -141,6 +146,7 @@ async fn l1_requests_without_a_quorum_of_replies_fail_a_wave_at_a_time() {
             node.pause();
         }
         let start = Instant::now();
+
         let lock = |index| redlock.lock(format!("r{index}"), TTL).try_acquire();
         for outcome in join_all((0..count).map(lock)).await {
             assert!(
@@ -148,6 +154,7 @@ async fn l1_requests_without_a_quorum_of_replies_fail_a_wave_at_a_time() {
                 "{outcome:?}"
             );
         }
+
         let took = start.elapsed();
         assert!(
             took < millis(500) * waves(count) + millis(100),
@@ -207,6 +214,7 @@ async fn l4_a_node_that_votes_and_stops_does_not_hold_the_token_up() {
     cluster.server(2).set_nx("r", "dead", millis(600));
     let lock = tokio::spawn(redlock.lock("r", GRACE));
     sleep(millis(100)).await;
+
     cluster.server(0).stop();
     drop(
         timeout(millis(600), lock)

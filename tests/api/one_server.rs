@@ -20,6 +20,7 @@ async fn a_name_that_is_also_a_cache_key_is_explained() {
             .server(0)
             .command(&["SET", "cache:s", "v", "PX", "300000"])
     };
+
     redlock
         .lock("cache:s", TTL)
         .run(fill)
@@ -48,6 +49,7 @@ async fn a_restart_is_reported_cause_first_and_so_is_its_end() {
     let (listener, _listening) = Listener::listen();
     let cluster = MemoryDeployment::new(1);
     let redlock = client(&cluster).await;
+
     cluster.server(0).restart();
     sleep(secs(1)).await;
     let error = redlock.try_lock("r", TTL).await.unwrap_err().to_string();
@@ -56,6 +58,7 @@ async fn a_restart_is_reported_cause_first_and_so_is_its_end() {
         "{error}"
     );
     assert!(!format!("{error} {}", redlock.health()).contains("nodes"));
+
     drop(redlock.lock("r", TTL).await.unwrap());
     listener.only("locks are available again");
 }
@@ -94,6 +97,7 @@ async fn a_test_can_end_a_lease_in_the_middle_of_short_work() {
             .unwrap();
         sleep(millis(200)).await;
     };
+
     let error = redlock.lock("r", TTL).run(revoke).await.unwrap_err();
     assert_eq!(error.kind(), &ErrorKind::Lost(LeaseLost::Revoked));
 }
@@ -104,6 +108,7 @@ async fn a_lease_survives_a_short_outage_and_a_failover_of_every_topology() {
         let cluster = MemoryDeployment::replicated(topology);
         let redlock = client(&cluster).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
+
         cluster.fail_over();
         drop(
             redlock
@@ -114,6 +119,7 @@ async fn a_lease_survives_a_short_outage_and_a_failover_of_every_topology() {
         );
         cluster.outage(secs(4));
         assert!(redlock.try_lock("other", TTL).await.is_err());
+
         sleep(2 * TTL).await;
         guard.verify().await.unwrap();
     }

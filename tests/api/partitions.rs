@@ -36,6 +36,7 @@ async fn s2_one_token_serves_names_in_different_partitions() {
     let cluster = MemoryDeployment::new(NODES);
     let client = connect(&cluster).await;
     let other = connect(&cluster).await;
+
     let mut highest = 0;
     for _ in 0..5 {
         highest = other.lock(NAMES[1], TTL).await.unwrap().fencing_token();
@@ -43,10 +44,12 @@ async fn s2_one_token_serves_names_in_different_partitions() {
     let all = client.lock_all(NAMES, TTL).await.unwrap();
     let token = all.fencing_token();
     assert!(token > highest);
+
     sleep(TTL * 3).await;
     for name in NAMES {
         assert!(other.try_lock(name, TTL).await.unwrap().is_none());
     }
+
     all.release().await.unwrap();
     for name in NAMES {
         assert!(other.lock(name, TTL).await.unwrap().fencing_token() > token);
@@ -70,6 +73,7 @@ async fn l7_calls_for_names_in_different_partitions_do_not_deadlock() {
         }
         client.shutdown(TTL).await.unwrap();
     };
+
     soon("all calls", join_all([0, 1, 2].map(contend))).await;
     assert_no_residue(&cluster);
 }
@@ -79,6 +83,7 @@ async fn a_guard_for_several_partitions_is_lost_with_any_of_its_names() {
     let cluster = MemoryDeployment::new(NODES);
     let client = connect(&cluster).await;
     let admin = connect(&cluster).await.admin();
+
     for name in NAMES {
         let all = client.lock_all(NAMES, TTL).await.unwrap();
         let found = admin.inspect(name).await.unwrap();
@@ -97,6 +102,7 @@ async fn permits_are_counted_and_listed_in_every_partition() {
     let cluster = MemoryDeployment::new(NODES);
     let client = connect(&cluster).await;
     let other = connect(&cluster).await;
+
     let mut guards = Vec::new();
     for name in NAMES {
         guards.push(
@@ -106,6 +112,7 @@ async fn permits_are_counted_and_listed_in_every_partition() {
                 .await
                 .unwrap(),
         );
+
         let semaphore = other.semaphore(name, 3);
         assert_eq!(semaphore.available().await.unwrap(), 1);
         assert!(
@@ -117,6 +124,7 @@ async fn permits_are_counted_and_listed_in_every_partition() {
                 .is_none()
         );
     }
+
     let operator = connect(&cluster).await;
     let mut names = NAMES;
     names.sort_unstable();
@@ -134,6 +142,7 @@ async fn health_needs_a_quorum_in_each_open_partition() {
         .release()
         .await
         .unwrap();
+
     for (stopped, is_ready) in [(1, true), (2, false)] {
         cluster.server(stopped).stop();
         sleep(SECOND).await;
@@ -188,6 +197,7 @@ async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_partitions() {
         client.lock(held[1], TTL).await.unwrap(),
     ];
     let mut ticket = client.lock(NAMES[1], TTL).enqueue().await.unwrap();
+
     assert_eq!(client.shutdown(SECOND).await.unwrap_err().names(), held);
     assert_eq!(
         *ticket.acquire().await.unwrap_err().kind(),

@@ -21,6 +21,7 @@ use crate::rig::{
 async fn a_hundred_permits_are_mostly_in_use() {
     let hold = millis(30);
     let duration = millis(700);
+
     let mut figures = Vec::new();
     for count in [1, 3] {
         let vendor = client(&nodes(&vec![4; count]))
@@ -36,10 +37,12 @@ async fn a_hundred_permits_are_mostly_in_use() {
             }
             inside
         };
+
         let workers: JoinSet<_> = (0..100).map(|_| worker(vendor.clone())).collect();
         let inside: Duration = workers.join_all().await.into_iter().sum();
         figures.push(inside.div_duration_f64(duration));
     }
+
     println!("permits in use on one node and on three: {figures:.1?} of 100");
     assert!(figures[0] >= 80.0 && figures[1] >= 65.0, "{figures:.1?}");
 }
@@ -56,6 +59,7 @@ async fn l1_a_thousand_callers_get_a_thousand_permits_within_a_second() {
         .filter_map(|permit| permit.as_ref().err())
         .collect();
     let took = start.elapsed();
+
     println!("1,000 permits took {took:?}");
     assert!(
         refused.is_empty(),
@@ -71,6 +75,7 @@ async fn simultaneous_tries_all_get_a_free_permit() {
     let cluster = MemoryDeployment::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
     let mut rng = fastrand::Rng::with_seed(1);
+
     let mut tries = JoinSet::new();
     for client in clients.iter().cycle().take(50) {
         for node in cluster.servers() {
@@ -79,6 +84,7 @@ async fn simultaneous_tries_all_get_a_free_permit() {
         tries.spawn(client.semaphore("vendor", 100).acquire(TTL).try_acquire());
         settle().await;
     }
+
     let outcomes = tries.join_all().await;
     assert_eq!(outcomes.into_iter().filter_map(Result::unwrap).count(), 50);
 }
@@ -93,6 +99,7 @@ async fn available_is_exact_right_after_an_acquisition_and_a_release() {
             node.set_latency(2 * millis(rng.u64(0..10)));
         }
     };
+
     for round in 0..150 {
         vary();
         let permit = vendor.acquire(TTL).await.unwrap();
@@ -113,6 +120,7 @@ async fn inspect_lists_the_holders_and_waiters_of_a_semaphore() {
         vendor.acquire(TTL).await.unwrap(),
         vendor.acquire_many(3, TTL).await.unwrap(),
     ];
+
     let mut tickets = Vec::new();
     for permits in [2, 1, 4] {
         tickets.push(vendor.acquire_many(permits, TTL).enqueue().await.unwrap());
@@ -123,6 +131,7 @@ async fn inspect_lists_the_holders_and_waiters_of_a_semaphore() {
             .iter_mut()
             .all(|ticket| ticket.acquire().now_or_never().is_none())
     );
+
     let seen = redlock.admin().inspect("vendor").await.unwrap();
     let modes: Vec<_> = seen.holders().iter().map(RequestInfo::mode).collect();
     let is_listed = |wanted| {
@@ -144,6 +153,7 @@ async fn l7_two_jobs_that_each_need_three_of_four_permits_both_run() {
         assert_eq!(vendor.available().await, Ok(1));
         sleep(millis(100)).await;
     };
+
     let start = Instant::now();
     tokio::join!(job(), job());
     assert!(
@@ -157,6 +167,7 @@ async fn l7_two_jobs_that_each_need_three_of_four_permits_both_run() {
 async fn f7_a_large_request_is_not_starved_by_small_ones() {
     let cluster = nodes(&[2, 4, 6]);
     let small = client(&cluster).await.semaphore("vendor", 4);
+
     let mut workers = JoinSet::new();
     for worker in 0..6 {
         let small = small.clone();
@@ -167,6 +178,7 @@ async fn f7_a_large_request_is_not_starved_by_small_ones() {
             }
         });
     }
+
     sleep(millis(500)).await;
     let large = client(&cluster).await.semaphore("vendor", 4);
     let _all = large
@@ -186,16 +198,19 @@ async fn s8_each_client_is_served_by_its_own_limit() {
         let attempt = async |vendor: &Semaphore| vendor.acquire(TTL).try_acquire().await.unwrap();
         let mut held = vec![attempt(&two).await.unwrap(), attempt(&four).await.unwrap()];
         assert!(attempt(&two).await.is_none());
+
         held.extend([attempt(&four).await.unwrap(), attempt(&four).await.unwrap()]);
         assert!(attempt(&four).await.is_none());
         assert_eq!(
             (two.available().await, four.available().await),
             (Ok(0), Ok(0))
         );
+
         let next = tokio::spawn(two.acquire(TTL));
         held.truncate(2);
         sleep(TTL).await;
         assert!(!next.is_finished() && held.iter().all(LockGuard::is_held));
+
         held.pop();
         drop(next.await.unwrap().unwrap());
     }
@@ -215,6 +230,7 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
     let vendor = client(&nodes(&[2; 3])).await.semaphore("vendor", 1);
     let free = vendor.acquire(ttl).await.unwrap();
     assert!(free.remaining() > ttl * 13 / 20, "{:?}", free.remaining());
+
     tokio::spawn(async move {
         sleep(millis(4900)).await;
         drop(free);
@@ -225,6 +241,7 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
         "{:?}",
         waited_for.remaining()
     );
+
     advance(secs(7)).await;
     assert!(waited_for.is_held());
 }
@@ -253,6 +270,7 @@ async fn c2_a_wait_for_a_permit_completes_despite_repeated_cancellation() {
         }
         panic!("neither a permit nor a timeout in 15 s");
     };
+
     let _held = acquire().await.unwrap();
     assert!(matches!(
         acquire().await.kind(),
@@ -265,11 +283,13 @@ async fn a_try_gets_a_permit_at_once_or_not_at_all() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let vendor = client.semaphore("vendor", 20);
+
     let mut permits = Vec::new();
     while permits.len() < 20 {
         permits.extend(vendor.acquire(TTL).try_acquire().await.unwrap());
     }
     assert!(vendor.acquire(TTL).try_acquire().await.unwrap().is_none());
+
     // A lock with the same name is unrelated to the semaphore.
     drop(
         client
@@ -293,6 +313,7 @@ async fn a_try_gets_a_permit_at_once_or_not_at_all() {
             .await
             .kind(),
     ];
+
     for (outcome, reason) in
         outcomes
             .into_iter()

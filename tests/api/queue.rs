@@ -28,6 +28,7 @@ async fn f1_l1_any_number_of_looping_workers_get_equal_turns() {
     for (workers, latency) in [(&[70][..], 0), (&[65, 1], 2)] {
         let cluster = nodes(&[latency; 3]);
         let end = Instant::now() + secs(15);
+
         let mut tasks = JoinSet::new();
         for &count in workers {
             let redlock = with_defaults(&cluster).await;
@@ -45,6 +46,7 @@ async fn f1_l1_any_number_of_looping_workers_get_equal_turns() {
                 });
             }
         }
+
         let mut turns = tasks.join_all().await;
         turns.sort_unstable();
         assert!(
@@ -67,6 +69,7 @@ async fn f1_order_holds_beyond_the_queue_length() {
                 .unwrap(),
         );
     }
+
     let held = clients[0].lock("r", TTL).await.unwrap();
     let mut tasks = Vec::new();
     for arrival in 0..12 {
@@ -102,6 +105,7 @@ async fn f1_enqueue_returns_only_after_a_quorum_has_recorded_the_ticket() {
     let mut two = second.lock("r", TTL).enqueue().await.unwrap();
     cluster.server(1).set_latency(Duration::ZERO);
     sleep(secs(2)).await;
+
     held.release().await.unwrap();
     tokio::select! {
         biased;
@@ -134,6 +138,7 @@ async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) 
             guard.release().await.unwrap();
         })
     };
+
     let a = spawn(one, "first");
     let b = spawn(two, "second");
     sleep_until(start + millis(from)).await;
@@ -212,6 +217,7 @@ async fn leave_dead_waiters(cluster: &MemoryDeployment) {
         });
         Instant::now()
     });
+
     // That thread and its places use the real clock, so the paused clock has to catch up.
     tokio::time::sleep_until(died.join().unwrap()).await;
 }
@@ -224,6 +230,7 @@ async fn f3_waiters_that_died_unnoticed_cost_one_lease_period_together() {
     leave_dead_waiters(&cluster).await;
     let released = Instant::now();
     drop(guard);
+
     // The last keep-alive comes shortly before the end of that lease, and the next one long after
     // it.
     sleep(millis(1650)).await;
@@ -250,9 +257,11 @@ async fn f1_idle_waiters_keep_their_order_and_learn_that_the_queue_has_moved() {
     let held = other.lock("r", TTL).await.unwrap();
     let leaves = other.lock("r", TTL).enqueue().await.unwrap();
     let tickets = waiters(&unbounded(&cluster).await).await;
+
     leaves.leave().await.unwrap();
     sleep(millis(2000)).await;
     assert!(tickets.iter().map(Ticket::position).eq(0..MANY as u64));
+
     sleep(WARM).await;
     let start = Instant::now();
     let mut token = held.fencing_token();
@@ -261,6 +270,7 @@ async fn f1_idle_waiters_keep_their_order_and_learn_that_the_queue_has_moved() {
         let guard = ticket.acquire().await.unwrap();
         assert!(std::mem::replace(&mut token, guard.fencing_token()) < token);
     }
+
     assert!(
         start.elapsed() <= millis(15) * MANY as u32,
         "one trip each: {:?}",
@@ -276,11 +286,13 @@ async fn l1_f2_a_waiter_without_timely_replies_stands_aside_and_keeps_its_ticket
     let other = client(&cluster).await;
     let held = other.lock("r", TTL).await.unwrap();
     let first = tokio::spawn(hasty.lock("r", millis(300)));
+
     sleep(millis(10)).await;
     let mut second = other.lock("r", TTL).enqueue().await.unwrap();
     let mut third = other.lock("r", TTL).enqueue().await.unwrap();
     lengthen(&cluster, millis(150));
     sleep(secs(2)).await;
+
     drop(held);
     let guard = timeout(millis(500), second.acquire())
         .await
@@ -288,6 +300,7 @@ async fn l1_f2_a_waiter_without_timely_replies_stands_aside_and_keeps_its_ticket
         .unwrap();
     lengthen(&cluster, millis(2));
     sleep(secs(2)).await;
+
     drop(guard);
     let _guard = timeout(millis(100), first)
         .await
@@ -307,8 +320,10 @@ async fn l1_l6_a_waiter_that_polls_hourly_keeps_no_vote_from_others() {
         let waiting = builder.connect().await.unwrap();
         let held = holding.lock("r", millis(ttl)).await.unwrap();
         let next = tokio::spawn(holding.lock("r", millis(ttl)).wait_forever());
+
         sleep(millis(20)).await;
         let last = tokio::spawn(waiting.lock("r", TTL).wait_forever());
+
         for n in 0..4 {
             // Node 0 hangs until the lease has expired there.
             cluster.server(0).pause();
@@ -317,9 +332,11 @@ async fn l1_l6_a_waiter_that_polls_hourly_keeps_no_vote_from_others() {
             sleep(millis(5 * ttl)).await;
             assert!(held.is_held());
         }
+
         cluster.server(1).pause();
         sleep(millis(3 * ttl)).await;
         assert!(held.is_held(), "L6: polls every {poll} ms, ttl {ttl} ms");
+
         held.release().await.unwrap();
         let served = timeout(secs(5), next).await;
         assert!(served.is_ok(), "L1: polls every {poll} ms, ttl {ttl} ms");
@@ -336,11 +353,13 @@ async fn l1_many_waiters_whose_ttl_is_too_short_do_not_take_turns_for_ever() {
         let hasty = hasty.connect().await.unwrap();
         let other = client(&cluster).await;
         let guard = other.lock("r", ttl).await.unwrap();
+
         for _ in 0..many {
             tokio::spawn(hasty.lock("r", ttl).wait_forever());
             sleep(millis(137)).await;
         }
         sleep(millis(1000)).await;
+
         let mut ticket = other
             .lock("r", ttl)
             .wait_timeout(3 * ttl)

@@ -113,6 +113,7 @@ async fn l6_idle_leases_stay_valid_and_take_no_more_calls() {
     sleep(3 * TTL).await;
     let calls = cluster.server(0).call_count() - before;
     assert!(calls <= 3 * 10, "{calls} calls in 9 rounds");
+
     for guard in &guards {
         let left = cluster
             .servers()
@@ -177,6 +178,7 @@ async fn l6_many_leases_survive_varying_latency() {
             let cluster = nodes(&[5; 3]);
             let redlock = client(&cluster).await;
             let guards = held(&redlock, count, 10_000).await;
+
             for n in 0..500u64 {
                 let of = |node: u64| {
                     if (n * 7 + node * 3).is_multiple_of(5) {
@@ -190,6 +192,7 @@ async fn l6_many_leases_survive_varying_latency() {
                 }
                 sleep(millis(50)).await;
             }
+
             let gone = count_lost(&guards);
             if gone > 0 {
                 lost.push((count, low, high, gone));
@@ -228,12 +231,14 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
         let redlock = unbounded(&cluster).await;
         let other = with_defaults(&cluster).await;
         let _q = other.lock("q", 10 * TTL).await.unwrap();
+
         // This node is slow, but replies in time.
         cluster.server(2).set_latency(millis(450));
         let waiters: Vec<_> = (0..crowd)
             .map(|_| tokio::spawn(redlock.lock("q", 10 * TTL).wait_forever()))
             .collect();
         sleep(millis(1)).await;
+
         let guard = redlock.lock("r", TTL).await.unwrap();
         sleep(millis(100)).await;
         cluster.server(0).stop();
@@ -241,6 +246,7 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
         for waiter in &waiters {
             waiter.abort();
         }
+
         assert!(
             lost.is_err(),
             "crowd {crowd}: L6: two of three nodes answer within node_timeout: {lost:?}"
@@ -252,6 +258,7 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
 async fn l6_f2_a_rise_in_latency_costs_no_lease_and_no_place() {
     let mut fails = Vec::new();
     let ttl = secs(10);
+
     for (crowd, latency) in [(0, 450), (300, 450)] {
         let cluster = MemoryDeployment::new(3);
         let redlock = unbounded(&cluster).await;
@@ -266,6 +273,7 @@ async fn l6_f2_a_rise_in_latency_costs_no_lease_and_no_place() {
         let waiters: Vec<_> = (0..crowd)
             .map(|_| tokio::spawn(redlock.lock("q", ttl).wait_forever()))
             .collect();
+
         sleep(secs(5)).await;
         lengthen(&cluster, millis(latency));
         let lost = timeout(2 * TTL, guard.lost()).await;
@@ -302,6 +310,7 @@ async fn starting_the_extension_does_not_revive_a_lost_lease() {
         .auto_extend(false)
         .await
         .unwrap();
+
     guard.lost().await;
     guard.set_auto_extend(true);
     assert_eq!(
@@ -315,6 +324,7 @@ async fn extension_never_brings_a_flushed_lock_back() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).await.unwrap();
+
     for place in 0..3 {
         cluster.server(place).flush();
     }
@@ -323,6 +333,7 @@ async fn extension_never_brings_a_flushed_lock_back() {
         guard.verify().await.kind(),
         Err(ErrorKind::Lost(_))
     ));
+
     sleep(TTL).await;
     assert_eq!(values(&cluster, "shorts"), [None, None, None]);
     let next = client.try_lock("shorts", TTL).await.unwrap();

@@ -20,12 +20,14 @@ async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     let two = client(&cluster).await;
     let ttl = secs(20);
     let guard = one.lock("r", ttl).auto_extend(false).await.unwrap();
+
     // One node restarts and another stops. Only two nodes reply, and one of them has lost its vote.
     cluster.server(0).restart();
     cluster.server(1).stop();
     let refused = two.try_lock("r", ttl).await;
     let is_unknown = matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. }));
     assert!(is_unknown || matches!(refused, Ok(None)), "{refused:?}");
+
     let mut next = task::spawn(two.lock("r", ttl).wait_forever());
     while guard.is_held() {
         assert_pending!(next.poll());
@@ -46,6 +48,7 @@ async fn s5_a_waiter_that_saw_all_nodes_restart_waits_out_the_grace() {
             for node in cluster.servers() {
                 assert!(node.set_nx("r", "cut off", GRACE));
             }
+
             let waiter = tokio::spawn(client(&cluster).await.lock("r", TTL));
             sleep(secs(1)).await;
             for node in cluster.servers() {
@@ -96,6 +99,7 @@ async fn s5_a_client_that_was_idle_knows_the_node_that_is_away_now() {
             cluster.server(0).restart();
         }
         sleep(secs(100)).await;
+
         cluster.server(0).stop();
         cluster.server(1).restart();
         cluster.server(2).restart();
@@ -121,6 +125,7 @@ async fn s5_a_late_reply_from_an_earlier_incarnation_does_not_end_the_grace() {
             .connect()
             .await
             .unwrap();
+
         sleep(secs(100)).await;
         let z = redlock
             .lock("z", secs(25))
@@ -128,6 +133,7 @@ async fn s5_a_late_reply_from_an_earlier_incarnation_does_not_end_the_grace() {
             .await
             .unwrap();
         sleep(millis(100)).await;
+
         cluster.server(2).set_latency(millis(late));
         let _ = z.verify().now_or_never();
         sleep(millis(late / 2 + 10)).await;
@@ -141,6 +147,7 @@ async fn s5_a_late_reply_from_an_earlier_incarnation_does_not_end_the_grace() {
             early.push((late, begin.elapsed(), guard.is_ok()));
         }
     }
+
     assert!(
         early.is_empty(),
         "S5: a node that restarted 30 s too late to vote made a quorum: {early:?}"
@@ -154,6 +161,7 @@ async fn l1_all_that_wait_for_the_end_of_a_grace_are_served() {
     for sick in [false, true] {
         let cluster = nodes(&[2; 3]);
         sleep(secs(100)).await;
+
         // Two waiters fit in the queue, and the others wait for room.
         let builder = FifoRedlock::builder().memory(&cluster).fifo_queue_length(2);
         let redlock = builder.connect().await.unwrap();
@@ -201,6 +209,7 @@ async fn l5_a_lease_survives_a_restart_of_every_node() {
     settle().await;
     let holder = cluster.server(0).get("r");
     assert!(holder.is_some());
+
     for node in cluster.servers() {
         node.restart();
         let repaired = async {
@@ -211,6 +220,7 @@ async fn l5_a_lease_survives_a_restart_of_every_node() {
         timeout(TTL, repaired).await.unwrap();
         assert!(guard.is_held());
     }
+
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
     for mut ticket in tickets {
@@ -295,6 +305,7 @@ async fn l5_a_restart_between_a_reply_and_the_verdict_is_noticed() {
         let lock = tokio::spawn(lock);
         sleep(millis(50)).await;
         assert!(cluster.server(0).get("r").is_some());
+
         cluster.server(0).restart();
         let guard = lock.await.unwrap().unwrap();
         sleep(millis(300)).await;
@@ -315,6 +326,7 @@ async fn l5_a_late_reply_from_an_earlier_incarnation_does_not_hide_a_lost_vote()
         sleep(secs(100)).await;
         let guard = redlock.lock("r", secs(25)).auto_extend(auto).await.unwrap();
         sleep(millis(100)).await;
+
         cluster.server(2).set_latency(millis(400));
         let _ = guard.verify().now_or_never();
         sleep(millis(210)).await;
@@ -324,10 +336,12 @@ async fn l5_a_late_reply_from_an_earlier_incarnation_does_not_hide_a_lost_vote()
         if cluster.server(2).get("r").is_none() {
             missing.push(auto);
         }
+
         // The next node restarts, more than a third of the ttl later.
         cluster.server(1).restart();
         sleep(secs(1)).await;
     }
+
     assert!(
         missing.is_empty(),
         "L5: not asked for the vote that it forgot, auto_extend {missing:?}"
@@ -366,11 +380,13 @@ async fn l5_a_repair_outwaits_a_failed_first_round_that_is_not_polled() {
     let guard = on_two_nodes(&cluster, TTL).await;
     let hurried = patient(&cluster).node_timeout(millis(30));
     let hurried = hurried.connect().await.unwrap();
+
     for node in [1, 2] {
         cluster.server(node).set_latency(millis(80));
     }
     let mut lock = hurried.lock("r", TTL);
     assert!((&mut lock).now_or_never().is_none());
+
     // If that round gets the vote before the holder, it keeps the vote until it stands aside (R2).
     assert!(
         comes_back(&cluster, EPHEMERAL + millis(500))
@@ -406,6 +422,7 @@ async fn c1_nothing_is_left_on_a_node_that_comes_up_during_a_request() {
     cluster.server(2).stop();
     let mut lock = redlock.lock("r", 10 * TTL);
     assert!((&mut lock).now_or_never().is_none());
+
     sleep(millis(5)).await;
     cluster.server(2).restart();
     drop(lock);

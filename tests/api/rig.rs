@@ -119,6 +119,7 @@ pub(crate) fn orders(count: usize) -> Vec<Vec<usize>> {
             })
             .collect();
     }
+
     orders
 }
 
@@ -179,6 +180,7 @@ pub(crate) async fn dies<T: Send>(
         drop(runtime);
         death
     };
+
     let death = std::thread::scope(|scope| scope.spawn(live).join()).unwrap();
     advance(death.saturating_duration_since(Instant::now())).await;
 }

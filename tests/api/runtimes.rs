@@ -50,6 +50,7 @@ fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
     let home = other();
     let cluster = MemoryDeployment::new(3);
     let redlock = home.block_on(async { with_defaults(&cluster).await });
+
     lengthen(&cluster, Duration::from_millis(10));
     let left = small();
     let asked = left.block_on(async {
@@ -58,6 +59,7 @@ fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
             .is_err()
     });
     assert!(asked, "it has no answer yet");
+
     let held = home.block_on(async { redlock.lock("r", TTL).await });
     assert!(held.is_ok(), "{held:?}");
     drop(left);
@@ -104,6 +106,7 @@ fn a_lock_gives_up_while_its_clients_runtime_is_blocked() {
         redlock
     });
     let rt2 = small();
+
     let outcome =
         rt2.block_on(async { timeout(Duration::from_secs(10), redlock.lock("r", TTL)).await });
     assert!(outcome.is_ok(), "two polls are over, and it waits on");
@@ -136,6 +139,7 @@ async fn positions_end_when_the_ticket_is_used() {
             .unwrap();
         let mut positions = ticket.positions();
         assert_eq!(positions.next().await, Some(0));
+
         let ends = tokio::spawn(async move { positions.next().await });
         tokio::task::yield_now().await;
         let guard = ticket.acquire().await.unwrap();
@@ -158,6 +162,7 @@ fn calls_beside_a_blocked_runtime_end_at_their_timeout() {
         let builder = FifoRedlock::builder().memory(&cluster).fifo_retry_count(2);
         let redlock = home.block_on(builder.connect()).unwrap();
         let ahead = home.block_on(with_defaults(&cluster));
+
         // The counters differ, so a request must write the highest one to a quorum.
         cluster.server(0).pause();
         cluster.server(2).pause();
@@ -167,6 +172,7 @@ fn calls_beside_a_blocked_runtime_end_at_their_timeout() {
                     .is_err()
             );
         }
+
         cluster.server(0).resume();
         cluster.server(2).resume();
         home.block_on(ahead.shutdown(TIMEOUT)).unwrap();
@@ -234,6 +240,7 @@ async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time(
     let _set = set_default(PanicsAtRenewal);
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
+
     sleep(TTL / 2).await;
     assert_eq!(
         redlock.lock("other", TTL).await.kind(),
@@ -264,6 +271,7 @@ async fn c3_shutdown_leaves_nothing_behind_a_crowd_that_comes_and_goes() {
             })
         })
         .collect();
+
     for task in tasks {
         task.await.unwrap();
     }

@@ -18,6 +18,7 @@ async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
             let mut runs = 0;
             sleep(millis(late)).await;
             let mut ticks = tokio::time::interval(secs(1));
+
             for _ in 0..25 {
                 ticks.tick().await;
                 let guard = redlock
@@ -27,6 +28,7 @@ async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
                     .await;
                 runs += usize::from(guard.unwrap().is_some());
             }
+
             runs
         };
         assert_eq!(
@@ -47,6 +49,7 @@ async fn min_hold_delays_no_shutdown_and_keeps_every_kind_of_lock_taken() {
         |redlock| redlock.lock_all(["q", "r"], TTL),
         |redlock| redlock.semaphore("r", 1).acquire(TTL),
     ];
+
     for (index, kind) in kinds.into_iter().enumerate() {
         let cluster = MemoryDeployment::new(3);
         let first = client(&cluster).await;
@@ -68,6 +71,7 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
     sleep(secs(1)).await;
     let left = cluster.server(0).command(&["PTTL", "r"]).unwrap().unwrap();
     assert_eq!(left, "59000");
+
     sleep(secs(60)).await;
     drop(guard);
     assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
@@ -83,6 +87,7 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
             .await,
         "max_hold",
     );
+
     let late = redlock
         .lock("r", TTL)
         .min_hold(secs(60))
@@ -114,6 +119,7 @@ async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
             .to_string()
             .starts_with("lock `job`: failover")
     );
+
     let ran = join_all([secs(60); 3].map(host)).await;
     assert_eq!(
         ran.into_iter()
@@ -144,6 +150,7 @@ async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
     let cluster = MemoryDeployment::new(1);
     let redlock = client(&cluster).await;
     cluster.server(0).set_latency(millis(50));
+
     for limit in (50..400).step_by(25) {
         let request = redlock.lock(format!("r{limit}"), TTL).min_hold(secs(3600));
         let has_guard = tokio::time::timeout(millis(limit), request).await.is_ok();
@@ -214,6 +221,7 @@ async fn c2_a_ticket_gets_its_min_hold_although_each_wait_is_cancelled() {
         .connect()
         .await
         .unwrap();
+
     sleep(secs(60)).await;
     for node in memory.servers() {
         node.set_latency(millis(20));

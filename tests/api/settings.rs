@@ -88,6 +88,7 @@ async fn an_invalid_url_is_named_by_its_index_and_not_echoed() {
         let error = refusal_of("nodes", on(&["redis://a", url])).await;
         assert!(error.contains("invalid URL for node 1"), "{url}: {error}");
     }
+
     let builder = on(&["redis://user:secret@a"]);
     assert!(!format!("{builder:?}").contains("secret"), "{builder:?}");
 }
@@ -96,6 +97,7 @@ async fn an_invalid_url_is_named_by_its_index_and_not_echoed() {
 async fn settings_that_cannot_work_are_named() {
     let cluster = MemoryDeployment::new(3);
     let base = || FifoRedlock::builder().memory(&cluster);
+
     for (name, builder) in [
         ("retry_count", base().retry_count(0)),
         ("fifo_retry_count", base().fifo_retry_count(0)),
@@ -138,6 +140,7 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
         "r:redlock-fifo:queue",
         "{r}:redlock-fifo:seq",
     ];
+
     for name in names {
         let outcome = client.lock(name, TTL).await;
         assert!(
@@ -146,6 +149,7 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
             &name[..name.len().min(40)]
         );
     }
+
     for (ttl, reason) in [
         (Duration::ZERO, "too short"),
         (millis(99), "too short"),
@@ -217,6 +221,7 @@ fn l1_attempts_without_a_pause_let_others_run() {
                 .connect()
                 .await
                 .unwrap();
+
             for node in cluster.servers() {
                 node.stop();
             }

@@ -14,6 +14,7 @@ async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let other = with_defaults(&cluster).await;
+
     let writer = client.lock("r", TTL).await.unwrap();
     assert!(
         other
@@ -24,6 +25,7 @@ async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
             .unwrap()
             .is_none()
     );
+
     let written = writer.fencing_token();
     drop(writer);
     let first = client.lock("r", TTL).shared().await.unwrap();
@@ -50,6 +52,7 @@ async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
     let reader = read().await.unwrap();
     let mut writer = client.lock("r", TTL).enqueue().await.unwrap();
     assert!(read().try_acquire().await.unwrap().is_none());
+
     let mut later = [
         read().enqueue().await.unwrap(),
         read().enqueue().await.unwrap(),
@@ -63,11 +66,13 @@ async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
         "{seen:?}"
     );
     assert!(seen.holders()[0].client_name().is_some());
+
     let modes = seen.waiters().iter().map(RequestInfo::mode);
     assert!(
         modes.eq([Mode::Exclusive, Mode::Shared, Mode::Shared]),
         "{seen:?}"
     );
+
     drop(reader);
     let writer = writer.acquire().await.unwrap();
     assert!(
@@ -75,6 +80,7 @@ async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
             .iter_mut()
             .all(|reader| reader.acquire().now_or_never().is_none())
     );
+
     drop(writer);
     try_join_all(later.iter_mut().map(Ticket::acquire))
         .await
@@ -100,6 +106,7 @@ async fn a_lease_is_revoked_from_one_reader_only() {
         .to_owned();
     let second = client.lock("r", TTL).shared().await.unwrap();
     settle().await;
+
     assert!(client.admin().revoke("r", &id, Handoff::Now).await.unwrap());
     assert!(matches!(
         first.verify().await.kind(),

@@ -47,9 +47,11 @@ async fn c3_a_shutdown_right_after_a_loss_waits_for_the_release() {
         had_to_wait: AtomicBool::new(false),
     });
     let mut lost = guard.lost();
+
     let context = waker.clone().into();
     let polled = Pin::new(&mut lost).poll(&mut Context::from_waker(&context));
     assert!(polled.is_pending());
+
     sleep(TTL).await;
     assert!(waker.had_to_wait.load(Ordering::Relaxed));
     assert_no_residue(&cluster, &[&redlock]).await;
@@ -78,6 +80,7 @@ async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
     let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", short).await.unwrap();
+
     guard.extend(long).await.unwrap();
     guard.extend(short).await.unwrap();
     sleep(2 * long).await;
@@ -102,6 +105,7 @@ async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
         .unwrap();
     let refused = one.lock("r", millis(100)).await; // The ttl is below the round trip.
     assert!(matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. })));
+
     sleep(millis(1000)).await;
     assert!(cluster.servers().all(|node| node.keys_in_use().is_empty()));
     let start = Instant::now();
@@ -116,6 +120,7 @@ async fn a_shutdown_ends_the_pause_between_two_rounds() {
     let builder = FifoRedlock::builder().memory(&cluster);
     let builder = builder.retry_count(2).retry_delay(pause);
     let client = builder.connect().await.expect("memory nodes");
+
     for node in cluster.servers() {
         node.stop();
     }
@@ -135,6 +140,7 @@ async fn a_shutdown_ends_the_pause_before_the_next_term() {
         .connect()
         .await
         .unwrap();
+
     for node in cluster.servers() {
         node.stop();
     }
@@ -161,6 +167,7 @@ async fn c3_waiters_end_at_once_and_guards_stay_until_they_are_dropped() {
     let guard = redlock.lock("r", TTL).await.unwrap();
     let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     let shutdown = shut_down(&redlock, Duration::MAX);
+
     let start = Instant::now();
     assert_eq!(ticket.acquire().await.kind(), Err(ErrorKind::ShutDown));
     assert_eq!(
@@ -168,6 +175,7 @@ async fn c3_waiters_end_at_once_and_guards_stay_until_they_are_dropped() {
         Err(ErrorKind::ShutDown)
     );
     assert_eq!(start.elapsed(), Duration::ZERO);
+
     sleep(3 * TTL).await;
     assert!(guard.is_held() && !shutdown.is_finished());
     drop(guard);
@@ -198,10 +206,12 @@ async fn s3_at_the_limit_a_guard_is_notified_and_its_lease_expires() {
     let guard = redlock.lock("r", TTL).await.unwrap();
     let shutdown = shut_down(&redlock, LIMIT);
     let lost = tokio::spawn(guard.lost());
+
     sleep(LIMIT - millis(1)).await;
     let promised = Instant::now() + guard.remaining();
     assert_eq!(shutdown.await.unwrap(), (false, LIMIT));
     assert_eq!(lost.await.unwrap(), LeaseLost::ShutDown);
+
     let told = Instant::now();
     let _next = other.lock("r", TTL).await.unwrap();
     assert!(
@@ -216,6 +226,7 @@ async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
+
     for node in cluster.servers() {
         node.stop();
     }
@@ -224,6 +235,7 @@ async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
         shut_down(&redlock, millis(100)).await.unwrap(),
         (false, millis(100))
     );
+
     let (clean, took) = shut_down(&redlock, LIMIT).await.unwrap();
     assert!(clean && took < 2 * TTL, "{took:?}");
 }
@@ -255,6 +267,7 @@ async fn c3_shutdown_beside_a_dead_node_is_done_when_a_quorum_has_confirmed() {
         let hour = secs(3600);
         let released = redlock.lock("released", hour).await.unwrap();
         let dropped = redlock.lock("dropped", hour).await.unwrap();
+
         sleep(millis(100)).await;
         cluster.server(nodes - 1).stop();
         released.release().await.unwrap();
@@ -288,14 +301,17 @@ async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("r", TTL).await.unwrap();
+
     for node in cluster.servers() {
         node.pause();
     }
     let mut release = std::pin::pin!(guard.release());
     assert!(release.as_mut().now_or_never().is_none());
+
     let start = Instant::now();
     client.shutdown(TIMEOUT).await.unwrap();
     assert!(start.elapsed() >= TTL);
+
     for node in cluster.servers() {
         node.resume();
     }

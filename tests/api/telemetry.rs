@@ -18,6 +18,7 @@ fn the_page_lists_every_event_above_debug_and_no_other() {
         include_str!("../../src/telemetry/nodes.rs"),
         include_str!("../../src/telemetry/requests.rs"),
     );
+
     let mut told = BTreeSet::new();
     for call in ["log!(", "info!(", "warn!(", "error!("] {
         for (at, _) in source.match_indices(call) {
@@ -48,6 +49,7 @@ async fn a_healthy_client_logs_at_debug_only() {
     let one = first.fencing_token();
     let two = redlock.lock("a", TTL).enqueue().await.unwrap();
     let third = redlock.lock("a", TTL).enqueue().await.unwrap();
+
     sleep(Duration::from_secs(4)).await;
     drop(third);
     first.release().await.unwrap();
@@ -73,6 +75,7 @@ async fn a_healthy_client_logs_at_debug_only() {
         "lock released",
     ];
     assert_eq!(names, expected);
+
     let events: Vec<_> = told.iter().filter(|told| !told.name().is_empty()).collect();
     let [
         ..,
@@ -104,6 +107,7 @@ async fn a_healthy_client_logs_at_debug_only() {
         (0, 1)
     );
     assert!(in_queue.number("ticket") < behind.number("ticket"));
+
     // The margin is the validity minus a third of the ttl, rounded to an eighth of that third.
     assert!(
         (5800..6300).contains(&renewed.number("margin_ms")),
@@ -123,6 +127,7 @@ async fn a_healthy_client_logs_at_debug_only() {
         .map(|span| (span.get("call"), span.get("fencing_token")))
         .collect();
     let first = one.to_string();
+
     let second = handed.number("fencing_token").to_string();
     let expected = [
         ("lock", &*first),
@@ -154,10 +159,12 @@ async fn a_lost_lease_reports_which_nodes_failed_and_how_long_it_was_held() {
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
     let guard = redlock.lock("a", TTL).await.unwrap();
+
     sleep(Duration::from_secs(10)).await;
     cluster.server(0).stop();
     cluster.server(2).pause();
     assert_eq!(guard.lost().await, LeaseLost::Expired);
+
     let lost = listener.only("lease lost");
     assert_eq!(lost.level, "WARN");
     let faults = "redis://memory-0:6379/0: connection refused; \
@@ -170,6 +177,7 @@ async fn a_lost_lease_reports_which_nodes_failed_and_how_long_it_was_held() {
         "{lost:?}"
     );
     assert!(lost.number("overdue_ms") < 5, "{lost:?}");
+
     // Only the hung node's calls are logged. A node that is down would add an event for every call.
     let told = listener.told();
     let failed = told.iter().filter(|told| told.name() == "call failed");
@@ -213,6 +221,7 @@ async fn a_lease_whose_keys_were_deleted_reports_that_cause() {
     let (listener, _guard) = Listener::listen();
     let guard = redlock.lock("a", TTL).await.unwrap();
     let other = redlock.lock("b", TTL).await.unwrap();
+
     for place in 0..2 {
         cluster.server(place).delete("a");
         cluster.server(place).delete("b");
@@ -220,6 +229,7 @@ async fn a_lease_whose_keys_were_deleted_reports_that_cause() {
     other.release().await.unwrap_err();
     listener.only("lease was lost before its release");
     assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
+
     let lost = listener.only("lease lost");
     assert_eq!(
         lost.get("faults"),
@@ -235,6 +245,7 @@ async fn a_grant_that_nobody_polls_is_warned_of_once_a_minute() {
     let held = redlock.lock("a", TTL).await.unwrap();
     let one = redlock.lock("a", TTL).enqueue().await.unwrap();
     let two = redlock.lock("a", TTL).enqueue().await.unwrap();
+
     drop(held);
     sleep(Duration::from_secs(20)).await;
     let told = listener.told();
@@ -253,6 +264,7 @@ async fn a_call_without_a_guard_logs_its_error() {
     let redlock = client(&MemoryDeployment::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let held = redlock.lock("a", TTL).await.unwrap();
+
     let lock = redlock.lock("a", TTL).wait_timeout(Duration::from_secs(1));
     assert!(matches!(lock.await.kind(), Err(ErrorKind::TimedOut { .. })));
     let told = listener.only("no lock");
@@ -263,6 +275,7 @@ async fn a_call_without_a_guard_logs_its_error() {
     );
     assert_eq!(listener.only("left the queue").number("wait_ms"), 1000);
     assert!(redlock.try_lock("a", TTL).await.unwrap().is_none());
+
     listener.only("left the queue");
     drop(held);
 }
@@ -272,6 +285,7 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
+
     for node in cluster.servers().skip(1) {
         node.stop();
     }
@@ -279,12 +293,14 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     for _ in 0..3 {
         refused().await;
     }
+
     let warned = listener.only("locks are unavailable");
     assert_eq!((&*warned.level, warned.get("lock")), ("WARN", "a"));
     assert!(
         warned.get("error").contains("redis://memory-2:6379/0"),
         "{warned:?}"
     );
+
     sleep(Duration::from_secs(60)).await;
     refused().await;
     let told = listener.told();
@@ -318,6 +334,7 @@ fn stops_after(work: impl AsyncFnOnce(FifoRedlock)) -> bool {
     let (listener, _guard) = Listener::listen();
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().unwrap();
+
     runtime.block_on(async {
         let cluster = MemoryDeployment::new(3);
         cluster.server(2).pause();
@@ -371,6 +388,7 @@ fn a_client_that_ends_without_leaving_its_term_says_so() {
                     redlock.shutdown(TTL).await.unwrap();
                 }
             });
+
         let has_warned = listener
             .names()
             .iter()

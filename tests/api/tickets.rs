@@ -25,6 +25,7 @@ async fn positions_come_at_every_change() {
         line.push(redlock.lock("r", TTL).enqueue().await.unwrap());
     }
     let positions = tokio::spawn(line[5].positions().collect::<Vec<_>>());
+
     for mut ticket in line {
         ticket
             .acquire()
@@ -43,15 +44,18 @@ async fn c2_an_acquire_that_is_dropped_keeps_the_place() {
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
+
     let mut later = task::spawn(redlock.lock("r", TTL).wait_forever());
     assert_pending!(later.poll());
     for _ in 0..20 {
         assert!(timeout(millis(700), ticket.acquire()).await.is_err());
     }
+
     drop(guard);
     let guard = ticket.acquire().await.unwrap();
     settle().await;
     assert_pending!(later.poll());
+
     guard.release().await.unwrap();
     assert!(matches!(
         ticket.acquire().await.kind(),
@@ -74,6 +78,7 @@ async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
                     .await
                     .unwrap();
                 let mut ticket = redlock.lock("r", millis(200)).enqueue().await.unwrap();
+
                 drop(held);
                 sleep(unpolled).await;
                 if polled && ticket.acquire().now_or_never().is_some() {
@@ -96,13 +101,16 @@ async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
     let redlock = client(&cluster).await;
     let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     settle().await;
+
     for node in cluster.servers() {
         node.set_latency(millis(100));
     }
+
     // Nobody takes the grant, so the client gives up its votes. The ticket leaves before that
     // release reaches any node.
     sleep(EPHEMERAL + millis(1)).await;
     assert!(cluster.servers().all(|node| node.get("r").is_some()));
+
     ticket.leave().await.unwrap();
     let has = |node: &MemoryServer| node.get("r").is_some();
     assert!(cluster.servers().filter(|node| has(node)).count() < 2);
@@ -117,16 +125,19 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
     let guard = one.lock("r", TTL).await.unwrap();
     let mut forgotten = task::spawn(one.lock("r", TTL).wait_forever());
     assert_pending!(forgotten.poll());
+
     let mut next = two.lock("r", TTL).enqueue().await.unwrap();
     drop(guard);
     let granted = Instant::now();
     let guard = next.acquire().await.unwrap();
     assert!(granted.elapsed() <= EPHEMERAL + millis(500));
+
     // When the future is polled again, it is first in the queue again.
     assert_pending!(forgotten.poll());
     settle().await;
     let last = two.lock("r", TTL).enqueue().await.unwrap();
     assert_eq!(last.position(), 1);
+
     guard.release().await.unwrap();
     settle().await;
     let guard = assert_ready!(forgotten.poll()).unwrap();
@@ -147,6 +158,7 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     let mut first = one.lock("r", TTL).enqueue().await.unwrap();
     cluster.server(2).set_latency(Duration::ZERO);
     sleep(EPHEMERAL * 2).await;
+
     // Nobody took the grant, so it was passed on. The next requests get no timely reply from node
     // 1.
     cluster.server(1).set_latency(millis(80));
@@ -154,6 +166,7 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     let mut second = two.lock("r", TTL).enqueue().await.unwrap();
     cluster.server(1).set_latency(Duration::ZERO);
     assert!(first.acquire().now_or_never().is_none());
+
     sleep(secs(2)).await;
     guard.release().await.unwrap();
     tokio::select! {
@@ -194,6 +207,7 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_acquired() {
         (true, 1000, 800),
         (true, 300, 250),
     ];
+
     for (auto_extend, ttl, every) in cases {
         for held in [false, true] {
             let cluster = nodes(&[2; 3]);
@@ -204,16 +218,19 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_acquired() {
             } else {
                 None
             };
+
             let lock = one.lock("r", millis(ttl)).auto_extend(auto_extend);
             let mut lock = lock.wait_forever();
             assert!((&mut lock).now_or_never().is_none());
             sleep(millis(50)).await;
+
             // The request behind may be served first if the next poll comes after the turn has
             // ended.
             let next = two.lock("r", TTL).wait_forever().into_future();
             let next = tokio::spawn(async { next.await?.release().await });
             sleep(millis(50)).await;
             drop(before);
+
             let mut guard = None;
             for _ in 0..8 {
                 sleep(millis(every)).await;
@@ -222,10 +239,13 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_acquired() {
                     break;
                 }
             }
+
             let guard = guard.unwrap_or_else(|| panic!("{auto_extend}, {ttl}, {every}: not had"));
+
             // An auto-extended lease may start with only the time that is left from the handoff.
             let enough = auto_extend || guard.remaining() >= millis(ttl) / 2;
             assert!(enough, "{:?}", guard.remaining());
+
             guard.release().await.unwrap();
             timeout(TTL, next).await.unwrap().unwrap().unwrap();
         }
@@ -242,11 +262,13 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
             let three = client(&cluster).await;
             let held = two.lock("r", TTL).await.unwrap();
             let ahead = two.clone();
+
             tokio::spawn(async move { drop(ahead.lock("r", TTL).await) });
             sleep(millis(10)).await;
             let mut ticket = one.lock("r", TTL).enqueue().await.unwrap();
             let behind = tokio::spawn(three.lock("r", TTL).wait_forever());
             sleep(millis(10)).await;
+
             tokio::spawn(async move {
                 sleep(millis(phase * 100)).await;
                 drop(held);
@@ -273,14 +295,17 @@ async fn f2_a_ticket_that_nobody_awaits_is_back_in_the_queue_after_an_outage() {
         cluster.server(node).pause();
     }
     sleep(TTL).await;
+
     for node in 0..2 {
         cluster.server(node).resume();
     }
     sleep(TTL).await;
+
     assert_eq!(
         redlock.admin().inspect("r").await.unwrap().waiters().len(),
         1
     );
+
     drop(held);
     sleep(TTL / 10).await;
     drop(
@@ -307,6 +332,7 @@ async fn enqueue_fails_if_the_quorum_is_lost_before_it_records_the_ticket() {
     );
     sleep(millis(120)).await;
     assert!(!asks.is_finished(), "it writes its number back");
+
     cluster.server(0).stop();
     let outcome = timeout(secs(1), asks).await.unwrap().unwrap();
     assert!(
@@ -326,12 +352,14 @@ async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
         .enqueue()
         .await
         .unwrap();
+
     sleep(millis(1500)).await;
     for node in cluster.servers() {
         node.pause();
     }
     let turn = tokio::spawn(async move { ticket.acquire().await });
     sleep(millis(400)).await;
+
     tokio::time::advance(secs(4)).await;
     sleep(millis(20)).await;
     for node in cluster.servers() {
@@ -354,6 +382,7 @@ async fn c4_an_enqueue_that_is_not_polled_until_its_limit_fails_and_blames_no_no
         .wait_timeout(Duration::from_secs(1));
     let mut enqueue = Box::pin(request.enqueue());
     assert!((&mut enqueue).now_or_never().is_none());
+
     sleep(Duration::from_secs(10)).await;
     let error = enqueue.await.unwrap_err();
     assert!(
@@ -383,6 +412,7 @@ async fn a_ticket_has_the_options_of_its_request() {
         .enqueue()
         .await
         .unwrap();
+
     let start = Instant::now();
     assert!(matches!(
         late.acquire().await.kind(),
@@ -403,6 +433,7 @@ async fn an_attempt_and_work_have_the_options_of_their_request() {
         .lock("pants", TTL)
         .max_hold(millis(1500))
         .try_acquire();
+
     let held = once.await.unwrap().expect("it is free");
     assert!(
         client
@@ -419,6 +450,7 @@ async fn an_attempt_and_work_have_the_options_of_their_request() {
         .wait_forever()
         .run(async |guard| guard.fencing_token());
     assert!(work.await.unwrap() > held.fencing_token());
+
     let endless = async |_| std::future::pending::<()>().await;
     let work = client
         .lock("pants", TTL)
@@ -437,11 +469,13 @@ async fn requests_wait_for_as_long_as_the_client_is_configured_to() {
         .await
         .unwrap();
     let _held = client.lock("pants", TTL).await.unwrap();
+
     let start = Instant::now();
     assert!(matches!(
         client.lock("pants", TTL).await.kind(),
         Err(ErrorKind::TimedOut { .. })
     ));
+
     let mut ticket = client.lock("pants", TTL).enqueue().await.unwrap();
     assert!(matches!(
         ticket.acquire().await.kind(),
@@ -456,6 +490,7 @@ async fn f7_c2_the_ticket_for_a_permit_reports_its_position_and_keeps_its_place(
     let semaphore = with_defaults(&cluster).await.semaphore("s", 1);
     let held = semaphore.acquire(TTL).await.unwrap();
     let mut first = semaphore.acquire(TTL).enqueue().await.unwrap();
+
     let mut second = semaphore.acquire(TTL).enqueue().await.unwrap();
     assert_eq!((first.position(), second.position()), (0, 1));
     let mut positions = second.positions();
@@ -465,6 +500,7 @@ async fn f7_c2_the_ticket_for_a_permit_reports_its_position_and_keeps_its_place(
             .await
             .is_err()
     );
+
     drop(held);
     let permit = tokio::select! {
         biased;
@@ -472,6 +508,7 @@ async fn f7_c2_the_ticket_for_a_permit_reports_its_position_and_keeps_its_place(
         permit = first.acquire() => permit.unwrap(),
     };
     assert_eq!(positions.next().await, Some(0));
+
     drop(permit);
     drop(second.acquire().await.unwrap());
     assert_eq!(positions.next().await, None);

@@ -74,6 +74,7 @@ async fn l1_a_short_outage_at_the_time_limit_fails_nobody() {
         cluster.server(0).resume();
     };
     let (outcomes, ()) = tokio::join!(join_all(callers.map(tokio::spawn)), outage);
+
     for outcome in outcomes {
         outcome.unwrap().unwrap();
     }
@@ -100,6 +101,7 @@ async fn a_stall_does_not_make_a_free_lock_look_taken() {
                 !matches!(outcome, Ok(None)),
                 "a stall of {stall} ms after {after} ms"
             );
+
             if let Ok(Some(guard)) = outcome {
                 guard.release().await.unwrap();
             }

@@ -9,6 +9,7 @@ use crate::rig::{RawKeys, TTL, assert_no_residue, client, millis, secs, settle};
 async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {
     let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
+
     let mut last = 0;
     for round in 0..12 {
         sleep(millis([1, 1000, 100_000][round % 3])).await;
@@ -24,6 +25,7 @@ async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {
         }
         let guard = redlock.lock("r", TTL).await.unwrap();
         assert!(guard.fencing_token() > last, "round {round}");
+
         last = guard.fencing_token();
         guard.release().await.unwrap();
     }
@@ -35,12 +37,14 @@ async fn s2_unequal_counters_are_written_to_a_quorum_first() {
     let cluster = MemoryDeployment::new(3);
     let one = client(&cluster).await;
     let two = client(&cluster).await;
+
     cluster.server(2).stop();
     drop(one.lock("r", TTL).await.unwrap());
     settle().await;
     let ahead = one.lock("r", TTL).await.unwrap();
     let token = ahead.fencing_token();
     ahead.release().await.unwrap();
+
     // Now node 2 is the only one that lags, and node 0 is gone.
     cluster.server(2).restart();
     sleep(secs(31)).await;
@@ -53,11 +57,13 @@ async fn s2_unequal_counters_are_written_to_a_quorum_first() {
 async fn tokens(ahead: i64, pauses: [u64; 2]) -> (u64, u64) {
     let cluster = MemoryDeployment::new(3);
     shift_clock(&cluster, ahead);
+
     // Age the nodes, so that they do not look like a new deployment.
     sleep(secs(100)).await;
     let redlock = client(&cluster).await;
     cluster.server(1).restart();
     sleep(millis(pauses[0])).await;
+
     cluster.server(1).pause();
     let guard = redlock.lock("r", TTL).await.unwrap();
     let first = guard.fencing_token();
@@ -90,6 +96,7 @@ async fn s2_tokens_rise_over_a_restart_in_a_new_deployment() {
         let cluster = MemoryDeployment::new(3);
         shift_clock(&cluster, ahead);
         let redlock = client(&cluster).await;
+
         // Wait out the window in which nodes count as having started together.
         sleep(secs(7)).await;
         cluster.server(1).pause();
@@ -97,6 +104,7 @@ async fn s2_tokens_rise_over_a_restart_in_a_new_deployment() {
         let first = guard.fencing_token();
         guard.release().await.unwrap();
         sleep(secs(1)).await;
+
         cluster.server(1).resume();
         cluster.server(0).restart();
         cluster.server(2).stop();
@@ -113,6 +121,7 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
         cluster.server(ahead).set_clock_forward(secs(9));
     }
     sleep(secs(100)).await;
+
     let redlock = client(&cluster).await;
     cluster.server(4).restart();
     sleep(secs(1)).await;
@@ -123,6 +132,7 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
     let first = guard.fencing_token();
     guard.release().await.unwrap();
     sleep(secs(1)).await;
+
     for hung in [1, 4] {
         cluster.server(hung).resume();
     }
@@ -142,6 +152,7 @@ async fn l1_a_clock_that_is_centuries_ahead_sets_no_counter() {
         .server(2)
         .set_clock_forward(secs(150 * 365 * 86_400));
     sleep(secs(100)).await;
+
     cluster.server(1).stop();
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
@@ -159,6 +170,7 @@ async fn s2_tokens_do_not_follow_one_clock_that_is_far_ahead() {
     let redlock = client(&cluster).await;
     let token = async || redlock.lock("r", TTL).await.unwrap().fencing_token();
     let first = token().await;
+
     cluster.server(0).set_clock_forward(secs(3600));
     let second = token().await;
     assert!(second - first < 1_000_000, "{first}, then {second}");

@@ -23,6 +23,7 @@ where
     let cluster = MemoryDeployment::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
     let mut rng = fastrand::Rng::with_seed(1);
+
     let mut skipped = 0;
     for _ in 0..100 {
         let mut tries = JoinSet::new();
@@ -33,13 +34,16 @@ where
             tries.spawn(attempt(client.clone()));
             settle().await;
         }
+
         lengthen(&cluster, millis(4));
         let outcomes = tries.join_all().await;
         let winners = outcomes.into_iter().filter_map(Result::unwrap).count();
         assert!(winners <= 1, "S1: {winners} winners");
+
         skipped += 1 - winners;
         sleep(millis(100)).await;
     }
+
     skipped
 }
 
@@ -65,6 +69,7 @@ async fn l4_a_node_in_its_grace_costs_a_try_lock_nothing_in_any_order_of_replies
             let redlock = client(&cluster).await;
             cluster.server(0).restart();
             sleep(secs(4)).await;
+
             for moment in 0..4 {
                 let tried = redlock.try_lock("r", secs(10)).await;
                 let guard = tried.unwrap_or_else(|error| {
@@ -164,12 +169,14 @@ async fn split_attempts(busy: usize) -> Duration {
     let cluster = MemoryDeployment::new(3);
     let one = with_defaults(&cluster).await;
     let two = with_defaults(&cluster).await;
+
     cluster.server(2).pause();
     let _others = (
         held(&one, busy, 10_000).await,
         one.try_lock("mine", TTL).await,
     );
     sleep(millis(10)).await;
+
     let attempt = |redlock: FifoRedlock| {
         tokio::spawn(async move {
             let start = Instant::now();
@@ -177,6 +184,7 @@ async fn split_attempts(busy: usize) -> Duration {
             start.elapsed()
         })
     };
+
     cluster.server(0).set_latency(millis(10));
     cluster.server(1).set_latency(millis(2));
     let first = attempt(one.clone());

@@ -72,11 +72,13 @@ async fn every_future_of_the_api_can_be_sent() {
     sendable(guard.extend(TTL)).await.unwrap();
     let mut ticket = sendable(client.lock("a", TTL).enqueue()).await.unwrap();
     assert!(sendable(client.try_lock("a", TTL)).await.unwrap().is_none());
+
     sendable(guard.release()).await.unwrap();
     let guard = sendable(ticket.acquire()).await.unwrap();
     let other = sendable(client.lock("a", TTL).enqueue()).await.unwrap();
     sendable(other.leave()).await.unwrap();
     assert!(sendable(client.admin().inspect("a")).await.is_ok());
+
     drop(guard);
     sendable(client.shutdown(TIMEOUT)).await.unwrap();
 }

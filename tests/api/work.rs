@@ -30,6 +30,7 @@ fn kinds(redlock: &FifoRedlock) -> [LockRequest; 5] {
 async fn every_kind_of_request_supports_every_way_to_run() {
     let cluster = nodes(&[1; 3]);
     let redlock = client(&cluster).await;
+
     for way in 0..5 {
         for request in kinds(&redlock) {
             let request = request
@@ -77,6 +78,7 @@ async fn s3_work_of_every_kind_stops_with_its_lease_and_the_error_names_the_lock
         .connect()
         .await
         .unwrap();
+
     for request in kinds(&redlock) {
         let work = async |_| {
             for node in cluster.servers() {
@@ -98,12 +100,14 @@ async fn a_lease_watches_the_lock_and_does_not_keep_it() {
     let redlock = FifoRedlock::in_memory(3);
     let guard = redlock.lock("r", TTL).await.unwrap();
     let lease = guard.lease();
+
     sleep(3 * TTL).await;
     assert_eq!(
         (lease.fencing_token(), lease.remaining()),
         (guard.fencing_token(), guard.remaining())
     );
     assert!(lease.is_held());
+
     drop(guard);
     assert_eq!(
         (lease.is_held(), lease.lost().await),
@@ -156,10 +160,12 @@ async fn a_leader_takes_the_options_of_its_request() {
         .await
         .unwrap();
     let terms = AtomicU32::new(0);
+
     let work = async |_| {
         terms.fetch_add(1, Ordering::Relaxed);
         pending::<()>().await;
     };
+
     for (request, expected) in [
         (redlock.lock("r", TTL), 3),
         (redlock.lock("r", TTL).max_hold(None), 1),
@@ -167,6 +173,7 @@ async fn a_leader_takes_the_options_of_its_request() {
         assert!(timeout(secs(10), request.lead(work)).await.is_err());
         assert_eq!(terms.swap(0, Ordering::Relaxed), expected);
     }
+
     // Only the request's own time limit ends the candidacy.
     let _leader = redlock.lock("r", TTL).max_hold(None).await.unwrap();
     assert!(
@@ -174,6 +181,7 @@ async fn a_leader_takes_the_options_of_its_request() {
             .await
             .is_err()
     );
+
     let error = redlock
         .lock("r", TTL)
         .wait_timeout(secs(2))
@@ -189,6 +197,7 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
     let redlock = client(&cluster).await;
     let other = client(&cluster).await;
     let busy = other.lock("busy", TTL).await.unwrap();
+
     // One job is queued for its second lock when the shutdown begins. The other requests it later.
     let job = |name: &str, pause| {
         let inner = redlock.clone();
@@ -197,6 +206,7 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
             inner.lock("busy", TTL).run(|_| sleep(secs(1))).await
         }))
     };
+
     let jobs = [job("a", millis(10)), job("b", secs(2))];
     let idle = tokio::spawn(redlock.lock("busy", TTL));
     sleep(secs(1)).await;
@@ -219,6 +229,7 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
         Ok(())
     );
     assert!(began.elapsed() < secs(6));
+
     for job in join_all(jobs).await {
         job.unwrap().unwrap().unwrap();
     }
@@ -245,6 +256,7 @@ async fn a_shutdown_that_runs_out_of_time_names_what_is_held_and_ends_what_waits
             .lock("job", TTL)
             .run(move |_| inner.lock("busy", TTL)),
     );
+
     sleep(secs(1)).await;
     assert_eq!(
         redlock.shutdown(secs(2)).await.unwrap_err().names(),
@@ -254,6 +266,7 @@ async fn a_shutdown_that_runs_out_of_time_names_what_is_held_and_ends_what_waits
         job.await.unwrap().unwrap_err().kind(),
         &ErrorKind::Lost(LeaseLost::ShutDown)
     );
+
     sleep(secs(1)).await;
     assert!(
         other
@@ -280,6 +293,7 @@ async fn s2_one_token_serves_all_names_of_a_guard() {
         .await
         .unwrap();
     sleep(secs(1)).await;
+
     for node in cluster.servers() {
         node.set_clock_back(secs(20));
     }
@@ -288,10 +302,12 @@ async fn s2_one_token_serves_all_names_of_a_guard() {
     let both = redlock.lock_all(["a", "b"], TTL).await.unwrap();
     let token = both.fencing_token();
     assert!(token > earlier);
+
     // The nodes must know the token before the guard exists, because its release may never arrive.
     for node in cluster.servers() {
         node.command(&["DEL", "b"]).unwrap();
     }
+
     assert!(
         client(&cluster)
             .await
@@ -312,14 +328,17 @@ async fn c2_a_ticket_for_several_names_keeps_its_places_across_cancelled_waits()
     let b = other.lock("b", TTL).await.unwrap();
     let mut ticket = redlock.lock_all(["b", "a"], TTL).enqueue().await.unwrap();
     let behind_a = tokio::spawn(other.lock("a", TTL));
+
     drop(a);
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+
     let behind_b = tokio::spawn(other.lock("b", TTL));
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
     drop(b);
     sleep(secs(1)).await;
     let guard = ticket.acquire().await.unwrap();
     assert!(!behind_a.is_finished() && !behind_b.is_finished());
+
     drop(guard);
     drop((behind_a.await, behind_b.await));
     assert_no_residue(&cluster, &[&redlock, &other]).await;
@@ -333,18 +352,21 @@ async fn c4_a_ticket_for_several_names_that_lies_unused_blocks_nobody() {
     let b = other.lock("b", TTL).await.unwrap();
     let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+
     let a = other.lock("a", TTL).wait_timeout(secs(6)).await.unwrap();
     drop(b);
     assert!(
         timeout(secs(3), ticket.acquire()).await.is_err(),
         "`a` is another's"
     );
+
     drop(a);
     ticket.acquire().await.unwrap().release().await.unwrap();
 
     let _b = other.lock("b", TTL).await.unwrap();
     let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+
     ticket.leave().await.unwrap();
     assert_eq!(other.admin().list().await.unwrap(), ["b"]);
 }
@@ -370,6 +392,7 @@ async fn s3_work_takes_no_step_after_its_lease_even_if_no_timer_has_fired() {
             block.await;
             panic!("the work went on");
         };
+
         let outcome = tokio::spawn(request.run(work)).await.unwrap();
         assert_eq!(
             outcome.unwrap_err().kind(),
@@ -382,6 +405,7 @@ async fn s3_work_takes_no_step_after_its_lease_even_if_no_timer_has_fired() {
 async fn c2_a_ticket_for_several_names_is_served_by_waits_shorter_than_a_round_trip() {
     let cluster = nodes(&[30; 3]);
     let redlock = client(&cluster).await;
+
     for limit in [TTL, secs(0)] {
         let mut ticket = redlock
             .lock_all(["a", "b"], TTL)
@@ -396,6 +420,7 @@ async fn c2_a_ticket_for_several_names_is_served_by_waits_shorter_than_a_round_t
                 }
             }
         };
+
         timeout(secs(1), waits)
             .await
             .unwrap()
@@ -460,6 +485,7 @@ async fn a_leader_steps_down_when_the_lease_is_lost_and_leads_again() {
     let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let terms = Mutex::new(Vec::new());
+
     let lead = client.lock("leader", TTL).lead(async |term| {
         terms.lock().unwrap().push(term.fencing_token());
         let count = terms.lock().unwrap().len();
@@ -474,6 +500,7 @@ async fn a_leader_steps_down_when_the_lease_is_lost_and_leads_again() {
     assert_eq!(lead.await.unwrap(), 3);
     let terms = terms.into_inner().unwrap();
     assert!(terms.is_sorted_by(|one, next| one < next), "{terms:?}");
+
     // `lead` also works in a spawned task, as it would run beside a server.
     let other = client.clone();
     let lead = async move {

@@ -75,13 +75,16 @@ async fn it_is_excluded_by_us(package: Package) {
     let redlock = client(&servers).await;
     let mut peer = Peer::start(package, &servers);
     let guard = redlock.lock(NAME, TTL).await.unwrap();
+
     let ours = ours(&servers, &guard).await;
     assert!(!peer.locks(NAME, 10_000));
     assert_eq!(values(&servers), ours, "it took nothing of ours");
+
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
     redlock.shutdown(Duration::MAX).await.unwrap();
     assert!(peer.locks(NAME, LONG));
+
     peer.unlock();
     settled(&servers, false).await;
 }
@@ -92,12 +95,14 @@ async fn it_excludes_us(package: Package) {
     let redlock = client(&servers).await;
     let mut peer = Peer::start(package, &servers);
     assert!(peer.locks(NAME, LONG));
+
     let theirs = settled(&servers, true).await;
     assert!(redlock.try_lock(NAME, TTL).await.unwrap().is_none());
     let ticket = redlock.lock(NAME, TTL).enqueue().await.unwrap();
     ticket.leave().await.unwrap();
     let mut ticket = redlock.lock(NAME, TTL).enqueue().await.unwrap();
     assert_eq!(values(&servers), theirs, "we took nothing of theirs");
+
     let inspection = redlock.admin().inspect(NAME).await.unwrap();
     let [holder] = inspection.holders() else {
         panic!("not only the peer: {inspection:?}")
@@ -124,6 +129,7 @@ async fn its_late_unlock_does_not_harm_us(package: Package) {
     let redlock = client(&servers).await;
     let mut peer = Peer::start(package, &servers);
     let locked = Instant::now();
+
     // On a busy machine, such a short lock may expire before the peer has acquired it.
     while !peer.locks(NAME, 1000) {
         assert!(locked.elapsed() < TIMEOUT, "it never gets the free lock");
@@ -133,9 +139,11 @@ async fn its_late_unlock_does_not_harm_us(package: Package) {
         locked.elapsed() >= Duration::from_secs(1),
         "not before its end"
     );
+
     let ours = ours(&servers, &guard).await;
     peer.unlock();
     assert_eq!(values(&servers), ours);
+
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
 }
@@ -148,6 +156,7 @@ async fn at_most_one_is_inside(package: Package) {
         let store = Server::start_tcp(&[]);
         let redlock = client(&servers).await;
         let mut peer = Peer::start(package, &servers);
+
         peer.contend(NAME, 2, &store);
         let end = Instant::now() + Duration::from_secs(2);
         let one = async || {
@@ -157,6 +166,7 @@ async fn at_most_one_is_inside(package: Package) {
                 .await
                 .unwrap();
             let mut served = 0;
+
             let mut met = 0;
             while served == 0 || Instant::now() < end {
                 let guard = redlock.lock(NAME, TTL).wait_forever().await.unwrap();
@@ -165,6 +175,7 @@ async fn at_most_one_is_inside(package: Package) {
                     .query_async(&mut connection)
                     .await
                     .unwrap();
+
                 met += u64::from(inside != 1);
                 sleep(Duration::from_millis(2)).await;
                 let _: i64 = redis::cmd("DECR")
@@ -176,8 +187,10 @@ async fn at_most_one_is_inside(package: Package) {
                 served += 1;
                 sleep(gap).await;
             }
+
             (served, met)
         };
+
         let ours = futures::future::join_all((0..tasks).map(|_| one())).await;
         let ours = ours
             .into_iter()

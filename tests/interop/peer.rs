@@ -31,6 +31,7 @@ impl Peer {
         let home = env::var_os("REDLOCK_FIFO_INTEROP").map(PathBuf::from);
         let home = home.expect("this is run by tests/interop/run, which installs the packages");
         let python = (home.join("venv/bin/python"), "tests/interop/peer.py".into());
+
         let node = (PathBuf::from("node"), home.join("peer.js"));
         let ((program, script), name) = match package {
             Package::RedlockPy => (python, "redlock-py"),

@@ -24,6 +24,7 @@ pub(crate) async fn it_is_excluded_by_readers(package: Package) {
     let mut peer = Peer::start(package, &servers);
     let first = redlock.lock(NAME, 2 * TTL).shared().await.unwrap();
     let second = redlock.lock(NAME, TTL).shared().await.unwrap();
+
     for reader in [first, second] {
         let ours = ours(&servers, &reader).await;
         assert!(!peer.locks(NAME, 10_000));
@@ -41,6 +42,7 @@ pub(crate) async fn it_excludes_readers(package: Package) {
     let read = || redlock.lock(NAME, TTL).shared();
     let mut peer = Peer::start(package, &servers);
     assert!(peer.locks(NAME, LONG));
+
     settled(&servers, true).await;
     assert!(read().try_acquire().await.unwrap().is_none());
     let mut tickets = try_join_all((0..3).map(|_| read().enqueue()))
@@ -51,11 +53,13 @@ pub(crate) async fn it_excludes_readers(package: Package) {
             .iter_mut()
             .all(|ticket| ticket.acquire().now_or_never().is_none())
     );
+
     let seen = redlock.admin().inspect(NAME).await.unwrap();
     assert!(
         matches!(seen.holders(), [peer] if peer.client_name().is_none()),
         "{seen:?}"
     );
+
     peer.unlock();
     for reader in try_join_all(tickets.iter_mut().map(Ticket::acquire))
         .await
@@ -71,6 +75,7 @@ pub(crate) async fn its_late_unlock_does_not_harm_readers(package: Package) {
     let redlock = client(&servers).await;
     let mut peer = Peer::start(package, &servers);
     assert!(peer.locks(NAME, LONG));
+
     settled(&servers, true).await;
     for server in &servers {
         server.command(&["PEXPIRE", NAME, "1"]);
@@ -89,6 +94,7 @@ pub(crate) async fn it_never_meets_a_reader(package: Package) {
     let store = Server::start_tcp(&[]);
     let redlock = client(&servers).await;
     let mut peer = Peer::start(package, &servers);
+
     peer.contend(NAME, 2, &store);
     let read = async |gap| {
         for _ in 0..50 {
@@ -104,6 +110,7 @@ pub(crate) async fn it_never_meets_a_reader(package: Package) {
             sleep(Duration::from_millis(gap)).await;
         }
     };
+
     join_all([23, 29, 37].map(read)).await;
     let (served, met) = peer.contended();
     println!("{package:?} beside readers: served {served} times");

@@ -113,6 +113,7 @@ async fn a_cluster_that_is_named_wrongly_is_refused_with_advice() {
             "part of a cluster (pass its URL",
         ),
     ];
+
     for (builder, advice) in cases {
         let error = builder.connect().await.unwrap_err();
         assert!(matches!(error, BuildError::WrongServer { .. }), "{error}");
@@ -145,6 +146,7 @@ async fn s8_a_release_during_a_hash_slot_move_is_not_half_applied() {
 async fn a_cluster_of_one_shard_is_followed_when_the_member_in_the_url_has_crashed() {
     let cluster = Cluster::start(1).await;
     let shard = &cluster.shards[0];
+
     // A replica is listed only once it has received a write.
     shard.primary.run("SET key value");
     let slots = || format!("{:?}", shard.primary.command(&["CLUSTER", "SLOTS"]));

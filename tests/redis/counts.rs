@@ -25,6 +25,7 @@ fn reset(servers: &[Server]) {
 fn sent(server: &Server) -> (u64, Vec<String>) {
     let mut calls: BTreeMap<String, u64> = server.commandstats();
     let scripts = calls.remove("evalsha").unwrap_or_default();
+
     // Redis 6 does not name subcommands.
     let own = ["keys", "config|resetstat", "config", "info"];
     let is_known = |name: &str| {
@@ -32,6 +33,7 @@ fn sent(server: &Server) -> (u64, Vec<String>) {
             .chain(WITHIN_SCRIPTS.split(' '))
             .any(|known| known == name)
     };
+
     (
         scripts,
         calls.into_keys().filter(|name| !is_known(name)).collect(),
@@ -74,9 +76,11 @@ async fn a_lease_is_renewed_three_times_per_ttl() {
             .all(|server| server.number(&["EXISTS", "r"]) == 1)
     })
     .await;
+
     reset(&servers);
     sleep(5 * ttl).await;
     assert!(guard.is_held());
+
     for server in &servers {
         let (scripts, others) = sent(server);
         println!("{scripts} renewals in 5 ttls");
@@ -93,6 +97,7 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let mut guards = Vec::new();
+
     let mut tickets = Vec::new();
     for number in 0..100 {
         let resource = format!("r{number}");
@@ -105,9 +110,11 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
                 .expect("enqueued"),
         );
     }
+
     reset(&servers);
     sleep(ttl).await;
     assert!(guards.iter().all(LockGuard::is_held));
+
     for server in &servers {
         let (scripts, others) = sent(server);
         println!("{scripts} calls in one ttl");
@@ -194,6 +201,7 @@ async fn a_free_permit_and_its_release_take_two_calls_on_one_node_and_three_on_m
                 permit.release().await.expect("held");
                 counted.push(calls_until(&servers, 0).await);
             }
+
             // The slowest node may be spared the scan.
             assert_eq!(
                 typical(counted).iter().max(),
@@ -211,6 +219,7 @@ async fn a_handoff_takes_one_call_per_node_and_no_extension() {
         let (servers, first) = quiet(count).await;
         let clients = [first, quiet_client(&servers).await];
         let mut guard = lock(&clients[0], "r", LONG).await;
+
         let mut counted = Vec::new();
         for turn in 1..=10 {
             let mut ticket = clients[turn % 2]
@@ -219,10 +228,12 @@ async fn a_handoff_takes_one_call_per_node_and_no_extension() {
                 .await
                 .expect("enqueued");
             until_in_queue(&servers, 1).await;
+
             sleep(SETTLE).await;
             reset(&servers);
             guard.release().await.expect("held");
             guard = ticket.acquire().await.expect("served");
+
             // Querying a server blocks this thread, so let the client read the last push first.
             sleep(SETTLE).await;
             until_in_queue(&servers, 0).await;
@@ -244,6 +255,7 @@ async fn f5_one_release_admits_64_readers_in_one_call() {
     let writer = lock(&redlock, "r", LONG).await;
     let readers = (0..64).map(|_| redlock.lock("r", LONG / 2).shared().enqueue());
     let mut readers = try_join_all(readers).await.expect("enqueued");
+
     reset(&servers);
     writer.release().await.expect("held");
     let guards = try_join_all(readers.iter_mut().map(Ticket::acquire))

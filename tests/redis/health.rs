@@ -50,6 +50,7 @@ async fn the_first_call_of_a_lazy_client_succeeds_without_a_warning() {
                 .retry_count(1)
                 .connect_lazy()
                 .unwrap();
+
             match call {
                 "try_lock" => assert!(redlock.try_lock("r", TTL).await.expect(call).is_some()),
                 "enqueue" => drop(redlock.lock("r", TTL).enqueue().await.expect(call)),
@@ -71,6 +72,7 @@ async fn a_host_name_that_does_not_resolve_is_blamed_on_dns() {
     let builder = || FifoRedlock::builder().nodes(["redis://no-such-host.invalid"]);
     let redlock = builder().connect_lazy().expect("valid");
     until_unready(&redlock, "DNS").await;
+
     let failed = redlock
         .lock("r", TTL)
         .wait_timeout(SHORT)
@@ -80,6 +82,7 @@ async fn a_host_name_that_does_not_resolve_is_blamed_on_dns() {
         failed.is_retryable() && failed.to_string().contains("DNS"),
         "{failed}"
     );
+
     // A lookup that is still running is blamed after one `node_timeout`.
     let refused = builder()
         .node_timeout(SHORT)
@@ -95,6 +98,7 @@ async fn a_wrong_password_is_reported_once_and_heals_when_the_server_accepts_it(
     let (listener, _guard) = Listener::listen();
     let server = Server::start();
     let accept = |rule| server.command(&["ACL", "SETUSER", "ann", "on", "~*", "&*", "+@all", rule]);
+
     accept(">old");
     let url = format!("{}?user=ann&pass=new", server.url());
     let redlock = unhurried().nodes([url]).connect_lazy().expect("valid");
@@ -108,6 +112,7 @@ async fn a_wrong_password_is_reported_once_and_heals_when_the_server_accepts_it(
         (problem(&redlock), redlock.health().is_ready()),
         (Some(wrong), false)
     );
+
     until("it has tried again", || {
         told(&listener, "attempt failed").len() >= 2
     })
@@ -155,6 +160,7 @@ async fn a_client_that_only_renews_notices_a_server_without_memory() {
         .lock("r", Duration::from_secs(3))
         .await
         .expect("free");
+
     set(&servers[0], "maxmemory", "1");
     until_unready(&redlock, "OOM").await;
     guard.verify().await.expect("held");
@@ -162,6 +168,7 @@ async fn a_client_that_only_renews_notices_a_server_without_memory() {
         !redlock.health().is_ready(),
         "a renewal is no sign of recovery"
     );
+
     set(&servers[0], "maxmemory", "0");
     until_ready(&redlock).await;
 }
@@ -175,6 +182,7 @@ async fn a_supplied_connection_is_reported_as_polled_and_its_first_waiter_polls_
         .unwrap()
         .get_connection_manager()
         .await;
+
     // The regular polls and keep-alives do not come within this test.
     let slow = patient()
         .fifo_retry_delay(HOUR)
@@ -218,6 +226,7 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
         })
         .await;
     };
+
     // Neither setting causes evictions without the other.
     set("maxmemory-policy", "allkeys-lfu");
     back(1).await;
@@ -225,6 +234,7 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
     set("maxmemory", "100mb");
     back(2).await;
     assert!(told(&listener, EVICTS).is_empty());
+
     set("maxmemory-policy", "allkeys-lfu");
     back(3).await;
     assert_eq!(listener.only(EVICTS).get("policy"), "allkeys-lfu");

@@ -20,16 +20,19 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
         .connect()
         .await
         .unwrap();
+
     let mut damages = Vec::new();
     for part in ["queue", "waiters", "seq"] {
         damages.extend(["SET junk", "HSET a b", "RPUSH a", "SADD a"].map(|how| (part, how)));
     }
     let counters = ["ZADD 1 a", "SET 1.5", "SET inf", "SET 9223372036854775807"];
     damages.extend(counters.map(|how| ("seq", how)));
+
     for (index, (part, how)) in damages.into_iter().enumerate() {
         let name = format!("r{index}");
         let key = format!("{{app:{name}}}:redlock-fifo:{part}");
         let mut words: Vec<_> = how.split(' ').collect();
+
         words.insert(1, &key);
         for server in &servers {
             server.command(&["SET", &format!("app:{name}"), "a holder", "EX", "600"]);
@@ -74,8 +77,10 @@ async fn a_name_that_somebody_else_uses_is_reported_at_once() {
             server.command(words);
         }
     };
+
     all(&["SET", "theirs", "{\"card\": 4111}"]);
     all(&["HSET", "map", "card", "4111"]);
+
     for name in ["theirs", "map"] {
         let lock = timeout(TIMEOUT, redlock.lock(name, ttl).wait_forever()).await;
         let lock = lock.unwrap();
@@ -90,6 +95,7 @@ async fn a_name_that_somebody_else_uses_is_reported_at_once() {
         let seen = redlock.admin().inspect(name).await;
         assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");
     }
+
     // One node is only a minority, whatever its key contains.
     servers[0].command(&["SET", "mixed", "theirs"]);
     redlock
@@ -99,6 +105,7 @@ async fn a_name_that_somebody_else_uses_is_reported_at_once() {
         .release()
         .await
         .unwrap();
+
     for server in &servers {
         assert_eq!(server.text(&["GET", "theirs"]), "{\"card\": 4111}");
     }
@@ -116,6 +123,7 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
     }
     let redlock = builder(&servers).connect().await.unwrap();
     let long = Duration::from_secs(600);
+
     for turn in 0..20 {
         for name in ["hash", "high"] {
             let refused = redlock.lock(name, long).await;
@@ -124,6 +132,7 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
         let guard = redlock.lock(format!("good {turn}"), TTL).await;
         guard.unwrap().release().await.unwrap();
     }
+
     redlock
         .shutdown(TTL / 2)
         .await
@@ -136,6 +145,7 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
 async fn a_release_beside_a_key_of_another_type_is_no_lost_lease() {
     let servers = servers(1);
     let redlock = client(&servers).await;
+
     for n in 0..20 {
         let good = format!("good{n}");
         let bad = format!("bad{n}");
@@ -166,6 +176,7 @@ async fn a_search_for_names_ends_when_it_is_dropped() {
     redlock.admin().list().await.unwrap();
     let whole = scans();
     assert!(redlock.admin().list().now_or_never().is_none());
+
     // If the dropped search had continued, it would keep pace with this one.
     redlock.admin().list().await.unwrap();
     assert!(

@@ -24,12 +24,14 @@ async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
     let redlock = client(&servers).await;
     let held = &servers[..3];
     assert!(held.iter().all(|server| peer_locks(server, "60000")));
+
     let tried = redlock.try_lock("r", TTL).await.expect("all answer");
     assert!(tried.is_none(), "{tried:?}");
 
     let waiter = tokio::spawn(redlock.lock("r", TTL).wait_forever());
     until_in_queue(held, 1).await;
     assert!(held[..2].iter().all(peer_unlocks));
+
     // The peer still holds the third node, but a quorum is now free.
     let guard = waiter.await.expect("no panic").expect("served");
     assert!(guard.is_held());

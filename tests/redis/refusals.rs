@@ -140,6 +140,7 @@ async fn serve(line: &mut [Ticket], mut last: u64) -> u64 {
         assert!(guard.is_held(), "L6: waiter {place}");
         guard.release().await.expect("a quorum confirms");
     }
+
     last
 }
 
@@ -156,6 +157,7 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
     let servers = servers(3);
     let (listener, _guard) = Listener::listen();
     let client = client(&servers).await;
+
     Cause::Misconf.befall(&servers[1]).await;
     let warned = || {
         listener
@@ -163,6 +165,7 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
             .iter()
             .any(|name| name == "node refuses commands")
     };
+
     let asked = async {
         while !warned() {
             let guard = client.lock("r", TTL).await.expect("the others vote");
@@ -171,6 +174,7 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
     };
     timeout(TIMEOUT, asked).await.expect("warned of");
     client.shutdown(TIMEOUT).await.expect("nothing is held");
+
     let told = listener.only("node refuses commands");
     assert_eq!((told.level.as_str(), told.get("code")), ("WARN", "MISCONF"));
     assert_eq!(
@@ -191,6 +195,7 @@ async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
         let guard = clients[0].lock("r", TTL).await.expect("free");
         let mut line = line(&clients[1..], &servers, 4).await;
         cause.befall(&servers[2]).await;
+
         // The refusal outlasts every earlier lease.
         until("what stood there has run out", || {
             votes(&servers)[2].is_none() && waiting(&servers[2]) == 0
@@ -202,6 +207,7 @@ async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
             [4; 2],
             "F2: {cause:?}"
         );
+
         let mut last = guard.fencing_token();
         guard.release().await.expect("a quorum confirms");
         let (first, behind) = line.split_at_mut(2);
@@ -212,6 +218,7 @@ async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
             .expect("served")
             .expect("served");
         assert!(guard.fencing_token() > last, "S2: {cause:?}");
+
         last = guard.fencing_token();
         cause.pass(&servers[2]).await;
         until("the lease stands everywhere, and the queue, too", || {
@@ -222,6 +229,7 @@ async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
         })
         .await;
         assert!(guard.is_held(), "L6: {cause:?}");
+
         guard.release().await.expect("a quorum confirms");
         serve(&mut behind[1..], last).await;
         end(clients, &servers).await;
@@ -236,6 +244,7 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         let guard = clients[0].lock("r", TTL).await.expect("free");
         let mut line = line(&clients, &servers, 3).await;
         let token = guard.fencing_token();
+
         cause.befall_all(&servers).await;
         let since = now();
 
@@ -244,16 +253,19 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         let extended = guard.extend(TTL).await;
         assert!(cause.is_why(&extended), "L6: {extended:?}");
         assert!(guard.is_held(), "L6: it has what it had");
+
         let lost = timeout(TIMEOUT, guard.lost()).await;
         assert_eq!(lost, Ok(LeaseLost::Expired), "S3");
         assert!(now() - since < 2 * TTL, "S3: {:?}", now() - since);
         assert!(!guard.is_held(), "S3");
+
         let released = guard.release().await;
         assert_eq!(
             released.unwrap_err().kind(),
             &ErrorKind::Lost(LeaseLost::Expired),
             "C3: {cause:?}"
         );
+
         until("all has run out", || left(&servers).is_empty()).await;
         for ticket in &mut line {
             let early = timeout(Duration::ZERO, ticket.acquire()).await;
@@ -273,12 +285,14 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
             })
             .await;
             assert!(guard.is_held(), "L6: {cause:?}");
+
             let until = now();
             guard.release().await.expect("a quorum confirms");
             (since, until, token)
         });
         let mut turns = join_all(turns).await;
         turns.sort();
+
         let tokens: Vec<u64> = turns.iter().map(|(.., token)| *token).collect();
         assert!(
             token < tokens[0] && tokens.is_sorted_by(|a, b| a < b),
@@ -295,6 +309,7 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
 async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_again() {
     /// The ttl of leases and of waiters, long enough to outlast the refusals.
     const LONG: Duration = Duration::from_secs(60);
+
     for cause in Cause::all() {
         let servers = servers(3);
         let holding = client(&servers).await;
@@ -314,6 +329,7 @@ async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_ag
             servers.iter().all(|server| waiting(server) == 2)
         })
         .await;
+
         let tokens = [released.fencing_token(), dropped.fencing_token()];
         cause.befall_all(&servers).await;
 
@@ -323,6 +339,7 @@ async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_ag
         for refused in [released.release().await, leaves.leave().await] {
             assert!(cause.is_why(&refused), "C1, C3: {refused:?}");
         }
+
         drop(dropped);
         let count = || servers.iter().map(calls);
         let before: Vec<_> = count().collect();
@@ -344,6 +361,7 @@ async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_ag
             assert!(guard.is_held(), "S3: {guard:?}");
             guard.release().await.expect("a quorum confirms");
         }
+
         // A refused command is sent again within a second, long before the lease would expire.
         assert!(now() - since < LONG / 2, "C3: {:?}", now() - since);
         kept.extend(LONG).await.expect("L6: it stands");
@@ -358,6 +376,7 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
     let one = client(servers).await;
     let two = client(servers).await;
     let held = holding.lock("r", 6 * TTL).await.expect("free");
+
     let mut line: Vec<Ticket> = Vec::new();
     for turn in 0..5 {
         let client = [&one, &two][turn % 2];
@@ -367,6 +386,7 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
         servers.iter().all(|server| waiting(server) == 5)
     })
     .await;
+
     refuse();
     sleep(4 * LEASE).await;
     recover();
@@ -374,6 +394,7 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
     let mut newcomer = holding.lock("r", TTL).enqueue().await.expect("enqueued");
     assert!(held.is_held(), "L6: keeping a lease needs no memory");
     held.release().await.expect("held");
+
     let mut last = 0;
     for (place, ticket) in line.iter_mut().enumerate() {
         let guard = tokio::select! {
@@ -387,6 +408,7 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
         last = guard.fencing_token();
         guard.release().await.expect("held");
     }
+
     let guard = newcomer.acquire().await.expect("served");
     guard.release().await.expect("held");
     assert_eq!(kept, [5; 3], "F2: nobody was thrown out of the queue");

@@ -30,6 +30,7 @@ async fn the_documented_rights_suffice_for_a_failover() {
         .lines()
         .find(|line| line.starts_with("ACL SETUSER lock on"))
         .unwrap();
+
     for server in [&primary, &replicas[0]] {
         server.run(user);
     }
@@ -63,6 +64,7 @@ async fn l6_a_lease_survives_a_primary_without_memory() {
     .await;
     let guard = soon("a lock", client.lock("r", TIMEOUT)).await.unwrap();
     primary.run("CONFIG SET maxmemory 1");
+
     // After this time, the primary's replies count only if it has stored a confirmation while full.
     sleep(TTL).await;
     assert_kept(&guard).await;

@@ -64,9 +64,11 @@ async fn s3_lost_completes_in_time_while_the_clients_runtime_is_blocked() {
     let (guard, block) = on_a_blocked_runtime(&servers);
     let lost = tokio::spawn(guard.lost());
     let lock = next.lock("r", TTL).wait_forever();
+
     let second = timeout(TIMEOUT, lock).await.expect("served");
     let second = second.expect("served");
     assert!(!guard.is_held());
+
     let told = timeout(TTL, lost).await;
     assert!(
         told.is_ok(),
@@ -83,6 +85,7 @@ async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
     let (give, redlock) = mpsc::channel();
     let (block, unblock) = mpsc::channel::<()>();
     let (now_block, blocks) = mpsc::channel::<()>();
+
     thread::spawn(move || {
         small().block_on(async {
             let redlock = client_at(&urls).await;
@@ -125,6 +128,7 @@ async fn s3_lost_completes_within_a_second_after_a_suspend() {
         .await
         .expect("free");
     let lost = tokio::spawn(guard.lost());
+
     sleep(TTL / 4).await;
     tokio::time::pause();
     thread::sleep(4 * TTL);
@@ -217,6 +221,7 @@ async fn ends_in_the_middle(runtime: Runtime, servers: &[Server]) {
             let never_polled = redlock.lock("r", TTL);
             (guard, waiter, ticket, polled_once, never_polled, redlock)
         });
+
         drop(runtime);
         let lost = left.0.lost();
         let held = left.0.is_held();
@@ -230,6 +235,7 @@ async fn ends_in_the_middle(runtime: Runtime, servers: &[Server]) {
 async fn c1_a_runtime_that_ends_leaves_leases_that_run_out_and_no_connection() {
     let servers = servers(3);
     let runtimes = [Builder::new_current_thread(), Builder::new_multi_thread()];
+
     for mut runtime in runtimes {
         let runtime = runtime.enable_all().build().unwrap();
         ends_in_the_middle(runtime, &servers).await;
@@ -240,6 +246,7 @@ async fn c1_a_runtime_that_ends_leaves_leases_that_run_out_and_no_connection() {
         let next = client(&servers).await;
         let asked = now();
         let guard = next.lock("r", TTL).wait_forever().await.unwrap();
+
         // The wait covers the rest of the lease and the places of the waiters behind it.
         assert!(now() - asked < 3 * TTL, "{:?}", now() - asked);
         guard.release().await.unwrap();

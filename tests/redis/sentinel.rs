@@ -111,6 +111,7 @@ async fn sentinels_and_data_have_logins_of_their_own() {
             group.hosts()
         ))
     };
+
     let works = async |builder: Builder| {
         let client = connect(builder.clone()).await;
         assert_locks(&client).await;
@@ -118,6 +119,7 @@ async fn sentinels_and_data_have_logins_of_their_own() {
         assert_no_password(&format!("{builder:?} {client:?} {health} {health:?}"));
         client
     };
+
     let login = format!("lock:{}@", DATA_PASSWORD.1);
     let password = format!("sentinel_password={}", SENTINEL_PASSWORD.1);
     let watch = format!("sentinel_username=watch&{password}");
@@ -143,6 +145,7 @@ async fn sentinels_and_data_have_logins_of_their_own() {
         let problem = lasting_problem(url(&login, query)).await;
         assert_names_a_sentinel(&group, &problem, "the password is missing or wrong");
     }
+
     for login in ["", "lock:hunter5@"] {
         assert_eq!(
             lasting_problem(url(login, &watch)).await,
@@ -168,6 +171,7 @@ async fn a_url_that_does_not_fit_the_servers_is_explained() {
         problem(format!("redis://{sentinel}")).await,
         "the server is a sentinel (use a redis+sentinel:// URL)"
     );
+
     let primary = group.primary.address();
     assert_eq!(
         problem(format!("redis+sentinel://{primary}/{SERVICE}")).await,
@@ -185,6 +189,7 @@ async fn lasting_problem(builder: Builder) -> String {
     let is_wrong =
         || client.health().nodes()[0].problem().map(NodeError::kind) == Some(problem.kind());
     until("the health shows the problem", is_wrong).await;
+
     let error = client.try_lock("a", TTL).await.unwrap_err();
     let health = client.health();
     assert!(!error.is_retryable(), "{error}");
@@ -202,6 +207,7 @@ async fn s9_a_client_warns_if_its_url_bypasses_the_sentinels() {
             .primary
             .command(&["PUBSUB", "CHANNELS", "__sentinel__:hello"])
     };
+
     until("a sentinel subscribes", || {
         watchers() != redis::Value::Array(Vec::new())
     })

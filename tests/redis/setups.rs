@@ -34,14 +34,17 @@ async fn all_works(url: &str) {
         let nodes = patient().nodes([url]);
         nodes.fifo_retry_delay(Duration::from_secs(20)).connect()
     };
+
     let one = client().await.expect("a node");
     let other = client().await.expect("a node");
     let guard = one.lock("r", TTL).await.expect("free");
+
     guard.extend(2 * TTL).await.expect("held");
     guard.verify().await.expect("held");
     let mut ticket = other.lock("r", TTL).enqueue().await.expect("enqueued");
     let inspection = one.admin().inspect("r").await.expect("answered");
     assert!(!inspection.holders().is_empty(), "{inspection:?}");
+
     guard.release().await.expect("held");
     let next = timeout(TIMEOUT / 6, ticket.acquire()).await;
     let next = next.expect("told at once").expect("served");
@@ -78,6 +81,7 @@ async fn a_server_whose_scripts_are_flushed_all_the_time() {
             flushed.expect("flushed");
         }
     });
+
     for _ in 0..30 {
         client_at(&server.url()).await;
     }
@@ -94,6 +98,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
             server.command(&["ACL", "SETUSER", "lock", rule]);
         }
     };
+
     for rule in ["on", "~*", "&*", "+@all", ">old"] {
         user(rule);
     }
@@ -103,6 +108,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
         let now = move |_: &str| Credentials::new("lock", *password.lock().expect("no panic"));
         builder(&servers).credentials(now).connect()
     };
+
     let one = client().await.expect("let in");
     let other = client().await.expect("let in");
     let ttl = Duration::from_secs(2);
@@ -115,6 +121,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
         server.command(&["CLIENT", "KILL", "USER", "lock"]);
         until("both are back", || listening(server) == 2).await;
     }
+
     assert!(timeout(2 * ttl, guard.lost()).await.is_err(), "L6");
     assert_eq!(
         other
@@ -127,6 +134,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
         1,
         "F2"
     );
+
     guard.release().await.expect("held");
     let next = timeout(TIMEOUT, ticket.acquire()).await;
     next.expect("in time")
@@ -157,13 +165,16 @@ async fn databases_of_a_server_have_locks_of_their_own() {
     let third = client_at(&format!("{}/3", server.url())).await;
     let zeroth = client_at(&server.url()).await;
     let guard = third.lock("r", TTL).await.expect("free");
+
     let other = zeroth.try_lock("r", TTL).await.expect("answered");
     assert!(other.is_some());
     assert!(third.try_lock("r", TTL).await.expect("answered").is_none());
+
     let missing = refusal(&format!("{}/99", server.url())).await;
     assert_eq!(missing, "the server has no such database");
     let spaces = server.text(&["INFO", "keyspace"]);
     assert!(spaces.contains("db3:keys=2"), "{spaces}");
+
     drop((guard, other));
     third.shutdown(TIMEOUT).await.expect("nothing is held");
     zeroth.shutdown(TIMEOUT).await.expect("nothing is held");
@@ -221,6 +232,7 @@ async fn every_documented_right_is_needed() {
         "client|setname",
         "wait",
     ];
+
     for right in rights.filter(|right| !spared.contains(right)) {
         let rule = format!("+{right}");
         let others: Vec<&str> = rules
@@ -252,6 +264,7 @@ async fn handoffs(servers: &[Server], waiting: Builder) -> Vec<Duration> {
     let holding = builder(servers).connect().await.expect("connected");
     let waiting: FifoRedlock = waiting.connect().await.expect("connected");
     let mut guard = holding.lock("r", TTL).await.expect("free");
+
     let mut handoffs = Vec::new();
     for in_queue_everywhere in [true, false, true, false] {
         let mut ticket = waiting.lock("r", TTL).enqueue().await.expect("enqueued");
@@ -267,10 +280,12 @@ async fn handoffs(servers: &[Server], waiting: Builder) -> Vec<Duration> {
         handoffs.push(at - released);
         guard = next;
     }
+
     guard.release().await.expect("held");
     holding.shutdown(TIMEOUT).await.expect("nothing is held");
     waiting.shutdown(TIMEOUT).await.expect("nothing is held");
     assert_eq!(residue(servers, "r"), [""; 0]);
+
     println!("handoffs: {handoffs:?}");
     handoffs
 }
@@ -329,6 +344,7 @@ async fn clients_have_the_same_name_only_if_their_nodes_and_settings_agree() {
         (on(&[0, 1]).restart_grace(Duration::from_secs(77)), 4),
         (on(&[0, 1]).wait_after_cold_start(true), 5),
     ];
+
     let mut clients = Vec::new();
     for (builder, distinct) in builders {
         clients.push(builder.connect().await.expect("connected"));

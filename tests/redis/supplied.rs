@@ -44,6 +44,7 @@ async fn s2_s5_a_server_that_restarts_behind_a_manager_has_no_vote_during_its_gr
         .wait_timeout(TIMEOUT)
         .await
         .expect("served in the end");
+
     assert!(
         now() - stopped >= GRACE,
         "S5: the vote counted after {:?}",
@@ -83,6 +84,7 @@ async fn s5_servers_that_restart_one_by_one_behind_managers_are_no_new_deploymen
             .await
             .expect("served in the end"),
     );
+
     assert!(
         now() - stopped >= GRACE,
         "S5: the votes counted after {:?}",
@@ -112,6 +114,7 @@ async fn s5_a_manager_is_refused_if_its_server_reports_no_run_id() {
     let proxy = Proxy::replacing(&server, &["INFO"], &["ECHO", "redis_version:7.0.0"]);
     let client = redis::Client::open(proxy.url()).expect("a url");
     let manager = client.get_connection_manager().await.expect("connected");
+
     let refused = patient()
         .connection(manager)
         .connect()
@@ -121,6 +124,7 @@ async fn s5_a_manager_is_refused_if_its_server_reports_no_run_id() {
         refused.to_string().contains("reports no run id"),
         "{refused}"
     );
+
     patient()
         .nodes([proxy.url()])
         .connect()
@@ -141,6 +145,7 @@ async fn a_supplied_connection_to_a_server_that_evicts_keys_is_warned_of() {
     let (listener, _guard) = Listener::listen();
     let builder = FifoRedlock::builder().connection(connection);
     let redlock = builder.connect().await.unwrap();
+
     let warned = listener.only("node may evict locks");
     assert_eq!(warned.get("node"), "connection 0");
     assert_eq!(warned.get("policy"), "volatile-random");
@@ -178,6 +183,7 @@ async fn l6_a_backup_does_not_disturb_a_supplied_connection() {
         .await
     };
     let guard = client().await.lock("r", TIMEOUT).await.unwrap();
+
     // This is what `redis-cli --rdb` sends.
     let mut backup = std::net::TcpStream::connect(server.address()).unwrap();
     std::io::Write::write_all(&mut backup, b"SYNC\r\n").unwrap();

@@ -74,6 +74,7 @@ impl Encrypted {
             fs::write(&path, text).expect("written");
             path.to_str().expect("a path").to_owned()
         };
+
         let server = Server::start_at(
             "--tls-port",
             &[
@@ -143,6 +144,7 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
     let authority = Authority::new("ours");
     let identity = authority.sign(&["localhost", "127.0.0.1"]);
     let nodes = [0; 3].map(|_| Encrypted::start(&identity, &authority, false));
+
     // By name and by address.
     for host in ["localhost", "127.0.0.1"] {
         let client = || {
@@ -152,12 +154,14 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
                 .tls_ca_pem(authority.pem.clone())
                 .fifo_retry_delay(Duration::from_secs(10))
         };
+
         let holding = connect(client()).await;
         let waiting = connect(client()).await;
         let guard = holding.lock("r", TTL).await.expect("free");
         let mut ticket = waiting.lock("r", TTL).enqueue().await.expect("enqueued");
         let waiter = tokio::spawn(async move { (ticket.acquire().await, now()) });
         let released = now();
+
         guard.release().await.expect("held");
         let (next, at) = timeout(TIMEOUT, waiter)
             .await
@@ -166,6 +170,7 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
         let handoff = at - released;
         println!("{host}: {handoff:?}");
         assert!(handoff < Duration::from_secs(5), "{host}: {handoff:?}");
+
         next.expect("served").release().await.expect("held");
         holding.shutdown(TIMEOUT).await.expect("nothing is held");
         waiting.shutdown(TIMEOUT).await.expect("nothing is held");
@@ -208,6 +213,7 @@ async fn a_client_presents_its_certificate_when_the_server_requires_one() {
         let builder = patient().nodes([node.url("localhost")]);
         builder.tls_ca_pem(ours.pem.clone())
     };
+
     let mine = ours.sign(&["client"]);
     let foreign = other.sign(&["client"]);
     let redlock = connect(client().tls_client_pem(fixed(mine.certificate, mine.key))).await;
@@ -247,6 +253,7 @@ async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_queue() {
         .await
         .expect("in the queue");
     *identity.lock().expect("no panic") = pem(latter.sign(&["client"]));
+
     for node in &nodes {
         // From now on the server refuses the former certificate.
         let file = node.files.join("latter");
@@ -257,9 +264,11 @@ async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_queue() {
         node.server.command(&["CLIENT", "KILL", "SKIPME", "yes"]);
         until("it is back", || listening(&node.server) == 1).await;
     }
+
     assert!(timeout(2 * ttl, guard.lost()).await.is_err(), "L6");
     assert_eq!((first.position(), second.position()), (0, 1), "F2");
     guard.release().await.expect("held");
+
     for mut ticket in [first, second] {
         ticket
             .acquire()
@@ -282,6 +291,7 @@ async fn a_client_without_tls_is_refused() {
             .connect_timeout(Duration::from_millis(1500))
     };
     let plain = client(url).tls_ca_pem(authority.pem.clone());
+
     // The server waits for the end of a line that never comes.
     let refused = plain.connect().await.expect_err("no node");
     assert!(
@@ -360,6 +370,7 @@ async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
             "tls_ca_pem",
         ),
     ];
+
     for (place, (builder, expected)) in cases.into_iter().enumerate() {
         let builder = match expected {
             "tls_client_pem" => builder.tls_ca_pem(authority.pem.clone()),
@@ -368,6 +379,7 @@ async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
         let shown = format!("{builder:?}");
         let refused = builder.connect().await.expect_err("refused");
         let shown = format!("{shown} {refused} {refused:?}");
+
         let BuildError::InvalidSetting { setting, .. } = refused else {
             panic!("{place}: {refused:?}");
         };
@@ -376,6 +388,7 @@ async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
             assert!(!shown.contains(secret), "{place}: {shown}");
         }
     }
+
     // A Unix socket needs no TLS.
     let socket = servers(1);
     connect(patient().nodes([socket[0].url()])).await;
@@ -406,6 +419,7 @@ fn the_installed_crypto_provider_is_used_and_none_is_installed() {
         provider.cipher_suites = vec![suite];
         provider.install_default().expect("the first");
     }
+
     let authority = Authority::new("ours");
     let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
     let client = patient()
@@ -438,6 +452,7 @@ async fn a_cluster_that_announces_ip_addresses_is_verified_by_the_name_in_the_ur
         "--tls-auth-clients",
         "no",
     ];
+
     args.extend(["--cluster-announce-ip", "127.0.0.1"]);
     let files = ["tls-cert-file", "tls-key-file", "tls-ca-cert-file"].map(|name| {
         let (_, path): (String, String) = redis::from_redis_value(file(name)).expect("a setting");

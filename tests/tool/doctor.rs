@@ -39,6 +39,7 @@ fn finds(nodes: &str, options: &str, expected: &[&str]) -> Value {
     let (told, code) = doctor(nodes, &format!("--json {options}"));
     let report: Value = serde_json::from_str(&told).expect("JSON");
     let mut findings = report["findings"].as_array().expect("a list").clone();
+
     for line in expected {
         let (kind, part) = line.split_once(": ").expect("a kind");
         let (level, check) = kind.split_once(' ').expect("a check");
@@ -49,10 +50,12 @@ fn finds(nodes: &str, options: &str, expected: &[&str]) -> Value {
         });
         findings.remove(place.unwrap_or_else(|| panic!("no {line:?} in {told}")));
     }
+
     assert!(
         findings.iter().all(|finding| finding["level"] == "note"),
         "more than {expected:?} in {told}"
     );
+
     let ok = expected.iter().all(|line| line.starts_with("note"));
     assert_eq!(
         (&report["ok"], code),
@@ -109,6 +112,7 @@ async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
         .await
         .expect("free");
     let report = finds(&nodes, "nightly vendor", &[]);
+
     // The servers have only just started, which is worth a note.
     let findings = report["findings"].as_array().expect("a list");
     assert!(
@@ -139,6 +143,7 @@ fn a_wrong_list_of_nodes_is_found() {
     let [node, problem, advice] =
         ["node", "problem", "advice"].map(|field| text(&report["findings"][0][field]));
     assert_eq!(node, "redis://127.0.0.1:1/0");
+
     let (told, code) = doctor(&nodes, "");
     assert!(
         told.contains(&format!("\nerror: {node}: {problem}\n  {advice}\n")),
@@ -180,6 +185,7 @@ fn the_documented_user_passes_and_each_missing_right_is_found() {
         run(&server, &user.replace(rule, instead));
         finds(&server.url(), &format!("--user lock {options}"), expected);
     };
+
     with(
         "",
         "",
@@ -244,8 +250,10 @@ fn a_server_that_refuses_writes_or_evicts_keys_is_found() {
         run(&server, &format!("CONFIG SET {setting}"));
         finds(&server.url(), "", expected);
     };
+
     with("min-replicas-to-write 1", &["error writes: NOREPLICAS"]);
     run(&server, "CONFIG SET min-replicas-to-write 0");
+
     // Without a limit, the policy has no effect.
     with("maxmemory-policy volatile-ttl", &[]);
     with(
@@ -264,6 +272,7 @@ async fn an_old_version_hidden_replication_ids_and_a_wrong_clock_are_found() {
         &["INFO", "server"],
         &["ECHO", "redis_version:6.0.20"],
     );
+
     finds(&old.url(), "", &["error server: 6.0.20"]);
     let hiding = Proxy::replacing(
         &servers[0],
@@ -318,6 +327,7 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     until_met(&sentinels).await;
     let direct = primary.url();
     let group = format!("redis+sentinel://{hosts}/locks?sentinel_count=2");
+
     // The long grace keeps the young server paused, however slow this machine is.
     let long = "--restart-grace 600";
     let paused = "error pause: started recently, so locks resume in";
@@ -338,10 +348,12 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
         primary.text(&["INFO", "replication"]).contains("online")
     })
     .await;
+
     until("sentinels watch", || {
         primary.text(&["CLIENT", "LIST"]).contains(" sub=1 ")
     })
     .await;
+
     let pause = |nodes: &str, options: &str, expected: &[&str]| {
         let server = &finds(nodes, options, expected)["servers"][0];
         assert_eq!(
@@ -351,10 +363,12 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
         server["failover_pause_ms"].as_u64().expect("a pause")
     };
     assert_eq!(pause(&group, long, &[paused, bare]), 603_000);
+
     // A client without sentinels must wait for the address to follow, and for a slow resolver.
     let options = "--wait-after-cold-start --restart-grace 600 --address-lag 20";
     let watched = "warning replication: sentinels watch";
     assert_eq!(pause(&direct, options, &[paused, watched]), 628_000);
+
     for look in ["list", "show r", "top", "revoke r"] {
         let words = Vec::from_iter(look.split(' ').chain(["--nodes", &direct]));
         outcome(command(&[], &words).spawn().expect("it runs"));
@@ -425,6 +439,7 @@ async fn clients_that_disagree_are_found() {
         let lagging = builder.address_lag(Duration::from_secs(9)).partitions(2);
         lagging.restart_grace(Duration::from_secs(7))
     };
+
     let _usual = connect(builder(&servers)).await;
     let _unrelated = connect(odd(builder(&servers[..1])).key_prefix("app:")).await;
     let other_database = format!("{}?db=1", servers[0].url());
@@ -434,6 +449,7 @@ async fn clients_that_disagree_are_found() {
         "note clients: another key_prefix is used by 1 connection",
         "warning clients: another database is used",
     ];
+
     finds(&nodes, "--restart-grace 8", &expected);
     drop(elsewhere);
     let has_left = || !servers[0].text(&["CLIENT", "LIST"]).contains(" db=1 ");
@@ -458,6 +474,7 @@ async fn the_tool_reads_the_services_variables_and_says_if_the_clients_disagree(
     let servers = servers(1);
     let service = connect(builder(&servers).key_prefix("app:")).await;
     let _guard = service.lock("r", TTL).await.expect("free");
+
     finds(
         &servers[0].url(),
         "",
@@ -475,6 +492,7 @@ async fn the_tool_reads_the_services_variables_and_says_if_the_clients_disagree(
         show(&[("LOCK_KEY_PREFIX", "app:")]),
         (String::new(), Some(0))
     );
+
     let (complaints, _) = show(&[("LOCK_KEY_PREFIX", "app:"), ("LOCK_ADDRESS_LAG", "9s")]);
     assert!(
         complaints.contains("address_lag is 5s for a connected client"),
@@ -511,6 +529,7 @@ fn wrong_keys_under_the_prefix_are_found_and_left_alone() {
     ] {
         run(&server, line);
     }
+
     let before = changes(&server);
     let expected = [
         "error keys: {app:a}:redlock-fifo:queue is a string, not a zset",
@@ -548,6 +567,7 @@ async fn a_cluster_is_checked_in_all_partitions() {
     });
     let [a, b, c] = wrong.collect::<Vec<_>>().try_into().expect("three locks");
     finds(&url, options, &[&a, &b, &c]);
+
     // The URL of a single member leads into the cluster too.
     finds(
         &server.url(),
@@ -583,6 +603,7 @@ fn an_exercise_takes_real_locks_and_reports_the_step_that_fails() {
 async fn sentinels_that_monitor_a_host_name_or_outnumber_the_url_are_found() {
     let primary = Server::start_tcp(&[]);
     let sentinels = [(); 2].map(|()| Server::start_tcp(&["--sentinel"]));
+
     for sentinel in &sentinels {
         run(sentinel, "SENTINEL CONFIG SET resolve-hostnames yes");
         run(sentinel, "SENTINEL CONFIG SET announce-hostnames yes");
@@ -591,6 +612,7 @@ async fn sentinels_that_monitor_a_host_name_or_outnumber_the_url_are_found() {
             &format!("SENTINEL MONITOR locks localhost {} 2", primary.port()),
         );
     }
+
     until_met(&sentinels).await;
     let service = Proxy::to(&sentinels[0]);
     service.point_to(&sentinels.each_ref());
@@ -649,6 +671,7 @@ async fn a_user_that_a_replica_lacks_is_found() {
         &format!("ACL SETUSER ann on >{SECRET} ~* &* +@all -evalsha"),
     );
     assert!(report().contains("lacks permission for `evalsha`, so locks would stop"));
+
     run(&replica, "ACL SETUSER ann +evalsha");
     assert!(!report().contains("locks would stop"));
 }

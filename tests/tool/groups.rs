@@ -29,6 +29,7 @@ pub(super) async fn cluster() -> Server {
     let add = ["CLUSTER", "ADDSLOTS"]
         .into_iter()
         .chain(slots.iter().map(String::as_str));
+
     server.command(&add.collect::<Vec<_>>());
     until("it is up", || {
         server
@@ -82,6 +83,7 @@ async fn finds_the_locks(url: &str) {
             ]
             .concat(),
         );
+
         outcome(
             tool.env("REDIS_URLS", url)
                 .env("REDISCLI_AUTH", password)
@@ -89,6 +91,7 @@ async fn finds_the_locks(url: &str) {
                 .expect("runs"),
         )
     };
+
     let (told, complaints, code) = ask(url, "sec,ret", &["list", "--json"]);
     assert_eq!(code, Some(0), "{complaints}");
     let listed: Vec<Value> = serde_json::from_str(&told).expect("JSON");
@@ -96,6 +99,7 @@ async fn finds_the_locks(url: &str) {
         listed.iter().map(|lock| &lock["name"]).collect::<Vec<_>>(),
         NAMES
     );
+
     // A password in the URL takes precedence.
     let with_login = url.replacen("://", "://ann:sec,ret@", 1);
     for name in NAMES {

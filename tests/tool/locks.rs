@@ -92,6 +92,7 @@ async fn all_locks_are_listed_by_name() {
         .map(|line| line.split('\t').collect())
         .collect();
     let name_holder_waiting: Vec<_> = rows.iter().map(|row| (row[0], row[1], row[3])).collect();
+
     let other = rows[1][1];
     let expected = [
         ("a b", "web-1", "1"),
@@ -128,6 +129,7 @@ async fn one_lock_is_shown_with_its_queue() {
     let _guard = web.lock("nightly", TTL).label("job 7").await.expect("free");
     let _waits = web.lock("nightly", TTL).enqueue().await.expect("room");
     until_in_queue_for(&servers, "nightly", 1).await;
+
     let seen = web.admin().inspect("nightly").await.expect("a quorum");
     let holder = seen.holders().first().expect("held").id();
     let waiter = seen.waiters()[0].id();
@@ -184,10 +186,12 @@ async fn s1_a_revoked_lock_is_handed_on_after_its_ttl() {
     let web = named(&servers, "web-1").await;
     let guard = web.lock("nightly", TTL).await.expect("free");
     let mut next = web.lock("nightly", TTL).enqueue().await.expect("room");
+
     let (told, code) = ask(&servers, &["revoke", "nightly"]);
     assert_eq!(code, Some(0));
     assert!(told.starts_with("nightly: revoked the lease of "), "{told}");
     assert_eq!(guard.lost().await, LeaseLost::Revoked);
+
     let lost = now();
     let _served = next.acquire().await.expect("served");
     assert!(
@@ -205,6 +209,7 @@ async fn a_lock_is_revoked_only_once_but_can_then_be_freed() {
         .await
         .expect("free");
     assert_eq!(ask(&servers, &["revoke", "nightly"]).1, Some(0));
+
     let (told, complaint, code) = outcome(start(&servers, &["revoke", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
     assert!(complaint.contains("already revoked"), "{complaint}");
@@ -238,6 +243,7 @@ async fn a_lock_can_be_revoked_at_once_and_only_from_its_holder() {
     let wrong = ["revoke", "nightly", "--now", "--holder", "somebody else"];
     let (_, complaint, code) = outcome(start(&servers, &wrong));
     assert_eq!(code, Some(1));
+
     let first = "redlock-fifo: nightly: somebody else does not hold the lock\n";
     assert!(
         complaint.starts_with(first) && complaint.contains("held by web-1"),
@@ -256,6 +262,7 @@ async fn a_lock_can_be_revoked_at_once_and_only_from_its_holder() {
         told,
         json!({"name": "nightly", "holder_id": id, "revoked": true})
     );
+
     let taken = now();
     let _served = next.acquire().await.expect("served");
     assert!(
@@ -274,6 +281,7 @@ async fn an_id_can_be_copied_from_show_to_revoke() {
         .label("job 7")
         .await
         .expect("free");
+
     let (shown, _) = ask(&servers, &["show", "nightly"]);
     let id = shown
         .lines()
@@ -281,6 +289,7 @@ async fn an_id_can_be_copied_from_show_to_revoke() {
         .expect("an id")
         .trim()
         .trim_start_matches("id ");
+
     // An unset shell variable gives an empty prefix, which would match every id.
     assert_eq!(
         outcome(start(&servers, &["revoke", "nightly", "--holder", ""])).2,
@@ -302,14 +311,17 @@ async fn a_holder_can_be_revoked_by_its_client_name_if_that_is_unique() {
             .client_name(name)
             .connect()
     };
+
     let one = named("web-1").await.unwrap();
     let two = named("web-2").await.unwrap();
     let read = |redlock: &FifoRedlock| redlock.lock("config", Duration::from_secs(3)).shared();
+
     let guards = [
         read(&one).await.unwrap(),
         read(&two).await.unwrap(),
         read(&two).await.unwrap(),
     ];
+
     assert_eq!(
         outcome(start(&servers, &["revoke", "config", "--holder", "web-2"])).2,
         Some(1)
@@ -334,17 +346,20 @@ async fn a_password_comes_from_the_environment() {
         )
     };
     assert_eq!(with("sec:ret/", server.url()).2, Some(1));
+
     let (_, complaint, code) = with("wrong-one", server.url());
     assert_eq!(code, Some(69));
     assert!(
         complaint.contains("password is missing or wrong") && !complaint.contains("wrong-one"),
         "{complaint}"
     );
+
     // The password in the URL takes precedence.
     assert_eq!(
         with("wrong-one", server.url() + "?pass=sec%3Aret%2F").2,
         Some(1)
     );
+
     let mut help = command(&[], &["--help"]);
     let (told, _, code) = outcome(
         help.env("REDIS_URLS", "redis://:secret@a")
@@ -367,6 +382,7 @@ async fn the_commands_in_the_manual_work() {
         .filter(|code| code.starts_with("redlock-fifo "));
     let lines: Vec<&str> = quoted.filter(|line| line.contains("$NAME")).collect();
     assert!(lines.len() >= 4, "{lines:?}");
+
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
     let _guard = web
@@ -374,12 +390,14 @@ async fn the_commands_in_the_manual_work() {
         .await
         .expect("free");
     let program = PathBuf::from(env!("CARGO_BIN_EXE_redlock-fifo"));
+
     for line in lines {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("PATH=$FOLDER:$PATH; {line}")]);
         shell
             .env("FOLDER", program.parent().expect("a folder"))
             .env("NAME", "a b");
+
         let done = shell
             .env("REDIS_URLS", urls(&servers).join(","))
             .output()
@@ -399,11 +417,13 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
     let guard = redlock.lock("nightly", TTL).await.expect("free");
     let waits = redlock.lock("nightly", TTL).enqueue().await.expect("room");
     until_in_queue_for(&servers, "nightly", 1).await;
+
     let lines = |args: &[&str]| -> Vec<String> {
         let (told, _) = ask(&servers, &[&["top"], args].concat());
         told.lines().map(str::to_owned).collect()
     };
     assert_eq!(lines(&[])[0], "nightly, 1 waiting", "all that there are");
+
     let told = lines(&["nightly", "idle", "--once"]);
     let seen = redlock.admin().inspect("nightly").await.expect("a quorum");
     let name = seen
@@ -412,6 +432,7 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
         .and_then(|holder| holder.client_name())
         .expect("ours")
         .to_owned();
+
     let [head, holder, waiter, idle, nobody] = &*told else {
         panic!("{told:#?}");
     };
@@ -419,6 +440,7 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
         (head.as_str(), idle.as_str()),
         ("nightly, 1 waiting", "idle, 0 waiting")
     );
+
     // The ages depend on how fast the program started.
     let age = |line: &str, start: &str| -> u64 {
         let rest = line.strip_prefix(start).unwrap_or_else(|| panic!("{line}"));
@@ -435,10 +457,12 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
         let differ = told.into_iter().filter(|line| line.starts_with("  ! "));
         differ.collect()
     };
+
     let node = |place: usize| format!("  ! {}: ", seen.nodes().nth(place).expect("a node").0);
     servers[1].command(&["SET", "nightly", "somebody else", "PX", "600000"]);
     let other = node(1) + "held by somebody else, 1 waiting";
     assert_eq!(differing(), [other.as_str()]);
+
     servers[2].kill();
     let told = differing();
     assert_eq!(
@@ -468,6 +492,7 @@ async fn a_semaphore_is_shown_with_its_permits_and_labels() {
         .await
         .expect("room");
     let (told, _) = ask(&servers, &["list"]);
+
     let row = "vendor\t2 of 3 permits: web-1 [import]\t";
     assert!(told.starts_with(row) && told.ends_with("s\t1\n"), "{told}");
 
@@ -487,6 +512,7 @@ async fn a_semaphore_is_shown_with_its_permits_and_labels() {
         json!(["mode", "permits", "total_permits", "label", "revoked"].map(|field| &request[field]))
     };
     let listed = read(&servers, &["list"]).0;
+
     let told = read(&servers, &["show", "vendor"]).0;
     for lock in [&listed[0], &told] {
         assert_eq!(
@@ -519,11 +545,13 @@ async fn revoke_reports_no_success_from_a_minority() {
         .expect("free");
     let held = |server: &Server| server.number(&["EXISTS", "nightly"]) == 1;
     until("all nodes have voted", || servers.iter().all(held)).await;
+
     let fails = |args: &[&str]| {
         let (told, complaint, code) =
             outcome(start(&servers, &[&["revoke", "nightly"], args].concat()));
         assert_eq!((told.as_str(), code), ("", Some(69)), "{complaint}");
     };
+
     // These nodes still show the holder, so the tool gets as far as revoking.
     for server in &servers[1..] {
         server.break_disk().await;
@@ -534,6 +562,7 @@ async fn revoke_reports_no_success_from_a_minority() {
             .text(&["GET", "nightly"])
             .starts_with("taken away")
     );
+
     for server in &servers[1..] {
         server.kill();
     }
@@ -591,6 +620,7 @@ fn bash_completes_the_options_of_a_command() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("bash");
+
     bash.stdin
         .take()
         .expect("piped")

@@ -38,6 +38,7 @@ async fn reader(servers: &[Server], name: &str) -> (LockGuard, String) {
         let own = votes.filter(|vote| vote.client_name() == Some(name));
         own.map(|vote| vote.id().to_owned()).collect()
     };
+
     eventually("all nodes have voted", async || {
         ids().await.len() == servers.len()
     })
@@ -121,6 +122,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
             .0
             .starts_with("config\t1 reader: web-1 [load]\t")
     );
+
     let (_second, second) = reader(&servers, "web-2").await;
     let admin = named(&servers, "admin").await;
     let _writer = admin.lock(NAME, TTL).enqueue().await.expect("room");
@@ -152,6 +154,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
         ]
         .concat()
     );
+
     let lines = outline(&servers, &["show", NAME]);
     assert_eq!(
         lines[1..6],
@@ -167,6 +170,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
 
     let listed = read(&servers, &["list"]).0;
     let shown = read(&servers, &["show", NAME]).0;
+
     for lock in [&listed[0], &shown] {
         assert_eq!(lock["waiting"], json!(2));
         assert_eq!(
@@ -180,6 +184,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
         );
         assert_eq!(column(&lock["holders"], "label"), json!(["load", "load"]));
     }
+
     assert_eq!(
         column(&shown["waiters"], "mode"),
         json!(["exclusive", "shared"])
@@ -199,6 +204,7 @@ async fn a_lease_is_revoked_only_from_the_reader_that_is_named() {
         .enqueue()
         .await
         .expect("room");
+
     let (told, complaint, code) = outcome(start(&servers, &["revoke", NAME, "--now"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
     assert!(
@@ -218,6 +224,7 @@ async fn a_lease_is_revoked_only_from_the_reader_that_is_named() {
             &ErrorKind::Lost(LeaseLost::Revoked)
         );
     }
+
     let _served = writer.acquire().await.expect("served");
 }
 
@@ -226,6 +233,7 @@ async fn s6_a_lease_that_is_revoked_from_a_reader_keeps_writers_out_for_its_ttl(
     let servers = servers(3);
     let (first, id) = reader(&servers, "web-1").await;
     let (second, _) = reader(&servers, "web-2").await;
+
     let (told, code) = read(&servers, &["revoke", NAME, "--holder", &id]);
     assert_eq!((&told["revoked"], code), (&json!(true), Some(0)));
     assert_eq!(
@@ -248,6 +256,7 @@ async fn s6_a_lease_that_is_revoked_from_a_reader_keeps_writers_out_for_its_ttl(
             .expect("a quorum")
             .is_none()
     );
+
     let (told, _) = ask(&servers, &["list"]);
     assert!(
         told.starts_with("config\t1 reader: nobody (revoked)\t"),

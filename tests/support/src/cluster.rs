@@ -41,6 +41,7 @@ impl Cluster {
         // another port.
         let members =
             Vec::from_iter((0..count * 2).map(|_| Server::start_tcp(ARGS.as_flattened())));
+
         for (index, server) in members.iter().enumerate() {
             server.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
             if index % 2 == 0 {
@@ -55,6 +56,7 @@ impl Cluster {
                 earlier.run(&format!("CLUSTER MEET 127.0.0.1 {}", server.port()));
             }
         }
+
         let mut members = members.into_iter();
         let shard = || {
             Some(Shard {
@@ -62,9 +64,11 @@ impl Cluster {
                 replica: members.next()?,
             })
         };
+
         let cluster = Self {
             shards: std::iter::from_fn(shard).collect(),
         };
+
         for Shard { primary, replica } in &cluster.shards {
             let primary = id(primary);
             until("a replica knows its primary", || {
@@ -73,6 +77,7 @@ impl Cluster {
             .await;
             replica.command(&["CLUSTER", "REPLICATE", &primary]);
         }
+
         for shard in &cluster.shards {
             shard.replica.until_attached(&shard.primary).await;
         }
@@ -87,6 +92,7 @@ impl Cluster {
                     .text(&["CLUSTER", "INFO"])
                     .contains("cluster_state:ok")
         };
+
         until("the cluster is formed", || cluster.members().all(is_formed)).await;
         for member in cluster.members() {
             set(member, "cluster-node-timeout", CALM);
@@ -123,6 +129,7 @@ impl Cluster {
             self.members()
                 .filter(|member| member.port() != shard.primary.port())
         };
+
         set(&shard.replica, "cluster-replica-no-failover", "no");
         shard.primary.kill();
         for member in survivors() {
@@ -162,8 +169,10 @@ pub async fn move_slot(key: &str, from: &Server, to: &Server, pause: Duration) {
         nodes(to).lines().any(is_primary)
     })
     .await;
+
     begin_move(key, from, to);
     let batch = if pause.is_zero() { "1000" } else { "1" };
+
     loop {
         let keys = from.command(&["CLUSTER", "GETKEYSINSLOT", &slot, batch]);
         let keys: Vec<String> = redis::from_redis_value(keys).unwrap();
@@ -176,6 +185,7 @@ pub async fn move_slot(key: &str, from: &Server, to: &Server, pause: Duration) {
         ));
         sleep(pause).await;
     }
+
     for member in [to, from] {
         member.command(&["CLUSTER", "SETSLOT", &slot, "NODE", &id(to)]);
     }

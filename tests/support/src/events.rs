@@ -156,6 +156,7 @@ pub fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'static str>)
             .into_iter()
             .find(|&known| known == level)?;
         let mut fields: BTreeSet<_> = code(fields).into_iter().collect();
+
         if event.contains('●') {
             fields.extend(["lock", "holder_id", "ticket"]);
         }

@@ -46,6 +46,7 @@ impl Proxy {
             port: listener.local_addr().unwrap().port(),
             shared: Arc::default(),
         };
+
         proxy.point_to(&[server]);
         let shared = proxy.shared.clone();
         thread::spawn(move || {
@@ -126,6 +127,7 @@ fn forward(client: &TcpStream, target: PathBuf, shared: &Shared) -> io::Result<(
     });
     let mut parser = redis::Parser::new();
     let mut commands = BufReader::new(client);
+
     while let Ok(command) = parser.parse_value(&mut commands) {
         let mut words: Vec<String> = redis::from_redis_value(command).map_err(io::Error::other)?;
         let settings = shared
@@ -135,6 +137,7 @@ fn forward(client: &TcpStream, target: PathBuf, shared: &Shared) -> io::Result<(
             })
             .unwrap()
             .clone();
+
         if let Some(rewrite) = &settings.rewrite {
             rewrite(&mut words);
         }
@@ -143,5 +146,6 @@ fn forward(client: &TcpStream, target: PathBuf, shared: &Shared) -> io::Result<(
             server.write_all(&redis::Cmd::new().arg(words).get_packed_command())?;
         }
     }
+
     server.shutdown(Shutdown::Both)
 }

@@ -23,6 +23,7 @@ impl Group {
         let data = || start(&["--repl-diskless-sync-delay", "0"]);
         let primary = data();
         let replicas = Vec::from_iter((0..replicas).map(|_| data()));
+
         for (index, replica) in replicas.iter().enumerate() {
             replica.run(&format!(
                 "CONFIG SET replica-priority {}",
@@ -30,7 +31,9 @@ impl Group {
             ));
             replica.follow(&primary).await;
         }
+
         let sentinels = [(); 3].map(|()| start(&["--sentinel"]));
+
         // Only the first sentinel can reach its quorum, so no election is tied and has to be
         // repeated.
         for (sentinel, quorum) in sentinels.iter().zip([2, 4, 4]) {

@@ -234,9 +234,11 @@ impl Server {
         static STARTED: AtomicUsize = AtomicUsize::new(0);
         let place = STARTED.fetch_add(1, Ordering::Relaxed);
         let dir = env::temp_dir().join(format!("redlock-fifo-{}-{place}", std::process::id()));
+
         // An earlier process with the same id may have left this directory.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).expect("a directory");
+
         // A sentinel does not start without a configuration file.
         fs::write(dir.join("conf"), "").expect("a file");
         Self {
@@ -261,6 +263,7 @@ impl Server {
              `apt-get install redis-server` or `brew install redis` (`tests/run` does the former), or set \
              REDIS_SERVER_BIN to the path of a Redis or Valkey server"
         );
+
         let mut wrapper = Command::new("sh")
             .args(["-c", WRAPPER, "sh", &program])
             .arg(self.dir.join("conf"))
@@ -291,6 +294,7 @@ impl Server {
             .expect("a process id");
         let pid = pid.trim().to_owned();
         let gone = || !PathBuf::from(format!("/proc/{pid}")).exists();
+
         let mut came_up = false;
         for _ in 0..LOOKS {
             came_up = self.replies();
@@ -300,6 +304,7 @@ impl Server {
             }
             sleep(LOOK);
         }
+
         let mut running = self.running.lock().expect("not poisoned");
         *running = Some(Running { wrapper, pid });
         drop(running);

@@ -64,14 +64,17 @@ fn after_term_the_lock_is_held_while_a_worker_cleans_up() {
     let job = Job::run(&servers, "r", script);
     let worker = job.process();
     let next = successor(&servers, &[worker]);
+
     send(job.pid(), Signal::TERM);
     assert_eq!(job.line(), "cleaning");
+
     // The worker's own child may follow, as a zombie.
     let notice = job.notice();
     assert!(
         notice.contains(&format!("the processes that it left: {worker}")),
         "{notice}"
     );
+
     job.write("\n");
     job.ends(128 + 15, &[]);
     next.ends(0, &[]);
@@ -167,11 +170,13 @@ fn a_signal_to_the_whole_job_reaches_the_command_exactly_once() {
         echo $PPID; until wait; do :; done";
     let job = Job::run(&servers, "r", script);
     job.holder();
+
     // Two signals that arrive together would count as one.
     send(job.pid(), Signal::STOP);
     kill_process_group(job.pid(), Signal::HUP).unwrap();
     assert_eq!(job.line(), "HUP");
     send(job.pid(), Signal::CONT);
+
     // A HUP that was passed on would arrive first.
     send(job.pid(), Signal::USR1);
     job.ends(3, &[]);
@@ -208,10 +213,12 @@ fn s3_all_processes_get_term_and_then_kill_before_a_lease_runs_out() {
     let options = format!("r --ttl 15 --nodes {}", nodes.join(","));
     let Tree { job, workers, .. } = Tree::start(&servers, &options);
     let next = successor(&servers, &workers);
+
     for proxy in &proxies {
         proxy.block(true);
     }
     next.ends(0, &[]);
+
     // Otherwise the release would wait for the servers.
     for proxy in &proxies {
         proxy.block(false);
@@ -239,6 +246,7 @@ fn s3_there_is_no_time_to_clean_up_when_the_lock_is_already_open() {
     let start = |options| super::ready(Job::run(&servers, options, script));
     let lost = start("r --ttl 8");
     let revoked = start("s --ttl 8");
+
     // A key that is only deleted may be put back between the two.
     for server in &servers[..2] {
         server.command(&["SET", "r", "somebody else"]);

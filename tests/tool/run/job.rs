@@ -117,6 +117,7 @@ impl Job {
         until("the holder has its own session", || {
             getsid(Some(holder)) == Ok(holder)
         });
+
         let wrapper = Process::new(holder.as_raw_pid())
             .unwrap()
             .stat()
@@ -216,6 +217,7 @@ fn command(servers: &[Server], script: &str) -> Command {
         .parent()
         .unwrap();
     let mut command = Command::new("env");
+
     command
         .args(["--default-signal", "setsid"])
         .stdout(Stdio::piped())

@@ -59,6 +59,7 @@ fn a_usage_error_runs_nothing() {
     for args in ["r ls", "-- ls", "r --", "r -c ls -- ls"] {
         Job::shell(&servers, &format!("redlock-fifo run {args}"), "").ends(2, &[]);
     }
+
     for options in [
         "r --timeout=-1",
         "r --timeout soon",
@@ -73,6 +74,7 @@ fn a_usage_error_runs_nothing() {
     ] {
         Job::run(&servers, options, "echo ran").ends(2, &[]);
     }
+
     Job::run(&[], "r", "echo ran").fails(2, "no nodes: set LOCK_NODES");
 }
 
@@ -110,6 +112,7 @@ fn a_waiting_job_says_who_holds_the_lock_with_its_label() {
 fn a_waiting_job_leaves_the_queue_when_it_is_killed() {
     let servers = servers(1);
     let _first = ready(Job::run(&servers, "r", HOLD));
+
     for (signal, code) in [
         (Signal::TERM, 128 + 15),
         (Signal::INT, -2),

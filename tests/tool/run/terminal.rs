@@ -25,12 +25,14 @@ fn ctrl_c_reaches_the_command_exactly_once() {
         echo $PPID; until wait; do :; done";
     let job = Job::on_terminal(&servers, RUN, script);
     job.holder();
+
     // Two signals that arrive together would count as one.
     send(job.pid(), Signal::STOP);
     until("the program is stopped", || is_stopped(job.pid()));
     job.write(CTRL_C);
     assert_eq!(job.line(), "INT");
     send(job.pid(), Signal::CONT);
+
     // An INT that was passed on would arrive first.
     send(job.pid(), Signal::USR1);
     job.ends(3, &[]);
@@ -68,8 +70,10 @@ fn ctrl_z_stops_the_command_and_the_lease_is_still_renewed() {
     let job = Job::on_terminal(&servers, line, "echo $PPID; echo $$; read word; echo $word");
     let _holder = job.holder();
     let command = job.process();
+
     job.write(CTRL_Z);
     assert_eq!(job.line(), "prompt");
+
     until("the command is stopped", || is_stopped(command));
     let mut last = i64::MAX;
     until("the lease is renewed", || {
@@ -77,6 +81,7 @@ fn ctrl_z_stops_the_command_and_the_lease_is_still_renewed() {
         std::mem::replace(&mut last, ttl) < ttl
     });
     assert_busy(&servers, "r");
+
     job.write("\ntyped\n");
     job.ends(0, &["typed"]);
 }
