@@ -1,7 +1,7 @@
 //! A client with one request. It plays the driver and the caller for the real [`Request`] and
 //! [`Nodes`].
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use uuid::Uuid;
 
@@ -9,8 +9,6 @@ use super::{
     scenario::{Ask, TIMING, TTL},
     server::Call,
 };
-use std::time::Duration;
-
 use crate::{
     error::Cause,
     proto::{
@@ -66,6 +64,13 @@ pub(super) enum Open {
     Answered(Result<Reply, Cause>),
 }
 
+impl Channel {
+    /// When the client stops waiting for the open call.
+    pub(super) fn timeout(&self) -> Option<Time> {
+        self.open.as_ref().map(|(_, until)| *until)
+    }
+}
+
 impl Client {
     pub(super) fn new(servers: usize) -> Self {
         let status = Status {
@@ -83,18 +88,19 @@ impl Client {
             pushes: Vec::new(),
         };
         let channels = vec![channel; servers];
-        let (is_running, is_paused) = (false, false);
+
         Self {
             request: None,
             nodes,
             channels,
-            is_running,
-            is_paused,
+            is_running: false,
+            is_paused: false,
             mishaps: 0,
             give_backs: 0,
         }
     }
 
+    /// Starts the request of client `me`.
     pub(super) fn ask(&mut self, me: usize, ask: Ask, now: Time) {
         let resource = match ask.kind {
             Kind::Permit { .. } => Resource::semaphore("", "r"),
@@ -127,7 +133,7 @@ impl Client {
         &mut self,
         node: usize,
         session: Option<SessionInfo>,
-        cold: bool,
+        wait_after_cold_start: bool,
         now: Time,
     ) {
         let channel = &mut self.channels[node];
@@ -136,27 +142,28 @@ impl Client {
             attempt: Some(now),
             resumes: None,
         };
-        channel.session_id = session.map_or(channel.session_id, |session| session.id);
-        self.update_nodes(cold);
+        if let Some(session) = session {
+            channel.session_id = session.id;
+        }
+
+        self.update_nodes(wait_after_cold_start);
         if session.is_some() {
             self.with(now, |request, _| request.handle_reconnect(node));
         }
     }
 
+    /// Tells [`Nodes`] the status of every channel.
     pub(super) fn update_nodes(&mut self, wait_after_cold_start: bool) {
         let status = self
             .channels
             .iter()
             .map(|channel| channel.status.clone())
             .collect();
-        self.nodes.update(
-            status,
-            Time::ORIGIN,
-            &Timing {
-                wait_after_cold_start: Some(wait_after_cold_start),
-                ..TIMING
-            },
-        );
+        let timing = Timing {
+            wait_after_cold_start: Some(wait_after_cold_start),
+            ..TIMING
+        };
+        self.nodes.update(status, Time::ORIGIN, &timing);
     }
 
     /// Ends the open call without a reply. Returns its command if that has yet to arrive.
@@ -166,10 +173,10 @@ impl Client {
         self.with(now, |request, cx| {
             request.handle_reply(node, Err(error), cx)
         });
-        if let Open::Sent(call) = open {
-            Some(call)
-        } else {
-            None
+
+        match open {
+            Open::Sent(call) => Some(call),
+            Open::Answered(_) => None,
         }
     }
 
@@ -192,14 +199,18 @@ impl Client {
             return;
         };
         let cx = cx(&self.nodes, now);
+
         for (node, channel) in self.channels.iter_mut().enumerate() {
             let Some(command) = request.poll_transmit(node, cx) else {
                 continue;
             };
             assert!(channel.open.is_none(), "R1: a second call to one node");
-            self.give_backs = self
-                .give_backs
-                .saturating_add((command.op == Op::GiveBack).into());
+
+            if command.op == Op::GiveBack {
+                self.give_backs = self.give_backs.saturating_add(1);
+            }
+
+            // The call has one time limit, on the client's clock and on the server's.
             let until = now.plus(command.timeout);
             let clock = self.nodes.session(node).expect("a connection").clock;
             let deadline =
@@ -207,46 +218,52 @@ impl Client {
             channel.expiry = Some(command.expiry);
             channel.open = Some((Open::Sent(Call { command, deadline }), until));
         }
+
         request.poll_events();
     }
 
     /// When the client has something to do next.
     pub(super) fn next_moment(&self, is_try: bool, now: Time) -> Option<Time> {
-        let request = self.request.as_ref().filter(|_| !self.is_paused)?;
+        if self.is_paused {
+            return None;
+        }
+        let request = self.request.as_ref()?;
         let cx = cx(&self.nodes, now);
         let commands = self
             .nodes
             .indices()
             .filter_map(|node| request.due(node, cx));
-        let timeouts = self
-            .channels
-            .iter()
-            .filter_map(|channel| Some(channel.open.as_ref()?.1));
-        let polled = (is_try && request.waits())
-            .then(|| request.clone().poll_acquire(limit(is_try), None, cx));
-        let limit = if let Some(Step::Until(limit)) = polled {
-            Some(limit)
-        } else {
-            None
-        };
+        let timeouts = self.channels.iter().filter_map(Channel::timeout);
+
+        // The limit of a try is known only to a poll, which must not change the real request.
+        let mut give_up_at = None;
+        if is_try
+            && request.waits()
+            && let Step::Until(time) = request.clone().poll_acquire(limit(is_try), None, cx)
+        {
+            give_up_at = Some(time);
+        }
+
         commands
             .chain(timeouts)
             .chain(request.poll_timeout(cx))
-            .chain(limit)
+            .chain(give_up_at)
             .min()
     }
 
+    /// Whether the client has a request that passes `test`.
     pub(super) fn is(&self, test: impl FnOnce(&Request) -> bool) -> bool {
         self.request.as_ref().is_some_and(test)
     }
 
+    /// Whether the caller has a valid guard.
     pub(super) fn holds(&self, now: Time) -> bool {
         self.is(|request| request.validity(now).is_some_and(|left| !left.is_zero()))
     }
 }
 
 const HOLD: Hold = Hold {
-    min_hold: std::time::Duration::ZERO,
+    min_hold: Duration::ZERO,
     auto_extend: true,
     max_hold: None,
 };
@@ -281,6 +298,7 @@ pub(super) fn channel_of(client: usize) -> String {
     ClientId::new(uuid(client), "c").channel()
 }
 
+/// The client that a push is for, read back from its [`uuid`].
 pub(super) fn addressee(push: &Push) -> usize {
     push.request.as_bytes()[0].into()
 }

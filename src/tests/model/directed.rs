@@ -29,8 +29,11 @@ fn assert_ends_well(mut world: World) {
 /// would show it.
 #[test]
 fn s8_a_node_on_which_a_vote_has_lapsed_during_a_scan_sends_no_list() {
-    let (mover, other, scanner) = (0, 1, 2);
+    let mover = 0;
+    let other = 1;
+    let scanner = 2;
     let mut world = semaphore();
+
     world.apply_all(&[
         Cut(mover, A),
         Start(mover),
@@ -50,6 +53,7 @@ fn s8_a_node_on_which_a_vote_has_lapsed_during_a_scan_sends_no_list() {
         Deliver(scanner, B),
     ]);
     world.apply_all(&[Jam(scanner, B), Pass(0)]);
+
     assert!(world.counts(scanner, A) && world.counts(scanner, B));
     assert_eq!(
         [A, B].map(|node| world.has(mover, node)),
@@ -61,6 +65,7 @@ fn s8_a_node_on_which_a_vote_has_lapsed_during_a_scan_sends_no_list() {
         [A, B].map(|node| world.has(mover, node)),
         [Has::Vote, Has::Nothing]
     );
+
     world.apply_all(&[Heal(scanner, B), Deliver(scanner, B)]);
     assert_eq!(world.holders(), [mover, other]);
     assert_ends_well(world);
@@ -70,8 +75,11 @@ fn s8_a_node_on_which_a_vote_has_lapsed_during_a_scan_sends_no_list() {
 /// counts too.
 #[test]
 fn s8_a_node_in_its_grace_is_not_queried_for_a_list() {
-    let (forgotten, other, scanner) = (0, 1, 2);
+    let forgotten = 0;
+    let other = 1;
+    let scanner = 2;
     let mut world = semaphore();
+
     world.apply_all(&[Cut(forgotten, A), Start(forgotten), Pass(0)]);
     world.apply_all(&[
         Cut(other, B),
@@ -90,12 +98,15 @@ fn s8_a_node_in_its_grace_is_not_queried_for_a_list() {
 /// entered meanwhile.
 #[test]
 fn s8_a_scan_is_forgotten_when_its_quorum_breaks() {
-    let (one, other, scanner) = (0, 1, 2);
+    let one = 0;
+    let other = 1;
+    let scanner = 2;
     let mut world = World::new(&Scenario {
         asks: &[ONE_OF_TWO; 3],
         lazy: Some(scanner),
         ..PLAIN
     });
+
     world.apply_all(&[
         Cut(scanner, C),
         Start(scanner),
@@ -118,6 +129,7 @@ fn s8_a_scan_is_forgotten_when_its_quorum_breaks() {
         Pass(0),
         Poll(scanner),
     ]);
+
     assert!(world.counts(scanner, A) && world.counts(scanner, B));
     assert_eq!(world.holders(), [one, other]);
     assert_ends_well(world);
@@ -141,8 +153,11 @@ fn s3_a_reply_that_is_read_after_the_lease_has_ended_does_not_revive_it() {
 /// permit would stay unused.
 #[test]
 fn l1_waiters_give_their_votes_back_to_an_overfull_node() {
-    let (holder, first, second) = (0, 1, 2);
+    let holder = 0;
+    let first = 1;
+    let second = 2;
     let mut world = semaphore();
+
     world.apply_all(&[
         Cut(holder, A),
         Start(holder),
@@ -153,6 +168,7 @@ fn l1_waiters_give_their_votes_back_to_an_overfull_node() {
     world.apply_all(&[Start(first), Deliver(first, A), Deliver(first, B)]);
     world.apply_all(&[Start(second), Deliver(second, A), Deliver(second, B)]);
     world.apply_all(&[Heal(holder, A), Deliver(holder, A)]);
+
     assert_eq!(
         [holder, first, second].map(|client| world.has(client, A)),
         [Has::Vote; 3]

@@ -11,7 +11,6 @@ use super::{
     shared::digest,
     world::{Action, World},
 };
-use crate::proto::request::Request;
 
 /// A little over a third of a lease period, so that three such steps outlast a vote or a grace.
 const STEP: u64 = 410;
@@ -28,6 +27,8 @@ impl Model for Scenario {
         if world.record.is_finished || world.record.has_broken_any() {
             return;
         }
+
+        // What goes into `actions` is free, and what goes into `faults` needs a budget.
         let mut faults = Vec::new();
         for arrival in world.arrivals() {
             actions.push(arrival);
@@ -37,46 +38,30 @@ impl Model for Scenario {
                 _ => {}
             }
         }
-        for (me, client) in world.clients.iter().enumerate() {
-            match &client.request {
-                _ if client.is_paused => actions.push(Action::Resume(me)),
-                None => actions.push(Action::Start(me)),
-                Some(_) if client.holds(world.now) => actions.push(Action::Release(me)),
-                Some(request) if request.waits() => faults.push(Action::Leave(me)),
-                Some(_) => {}
-            }
-            if client.is(|request| request.ended().is_none()) && !client.is_paused {
-                faults.push(Action::Pause(me));
-            }
-            if self.lazy == Some(me) && client.is(Request::is_granted) && !client.is_paused {
-                actions.push(Action::Poll(me));
-            }
-            let is_done = client.is(|request| request.is_finished(world.now));
-            for (node, channel) in client.channels.iter().enumerate().filter(|_| !is_done) {
-                match channel.fault {
-                    Some(Fault::Cut | Fault::Jammed) => actions.push(Action::Heal(me, node)),
-                    None => faults.extend([Action::Cut(me, node), Action::Jam(me, node)]),
-                }
-                if channel.open.is_some() || !channel.pushes.is_empty() {
-                    faults.push(Action::Break(me, node));
-                }
-            }
+
+        for me in 0..world.clients.len() {
+            caller_actions(world, me, actions, &mut faults);
+            channel_actions(world, me, actions, &mut faults);
         }
+
+        // A stray may never run, so it does not keep a run from finishing.
         let is_calm = actions.is_empty();
         actions.extend((0..world.strays.len()).map(Action::Stray));
+
         if !world.is_over() || !is_calm {
-            faults.extend(
-                (0..self.nodes)
-                    .map(Action::Restart)
-                    .chain([Action::Pass(STEP)]),
-            );
+            faults.extend((0..self.nodes).map(Action::Restart));
+            faults.push(Action::Pass(STEP));
         }
         if self.grain == Grain::Messages && world.next_moment().is_some() {
             faults.push(Action::Wait);
         }
-        let is_allowed =
-            |it: &Action| cost(&mut { world.left }, world, *it).is_none_or(|it| *it > 0);
-        actions.extend(faults.into_iter().filter(is_allowed));
+
+        let mut budget = world.left;
+        for fault in faults {
+            if cost(&mut budget, world, fault).is_none_or(|left| *left > 0) {
+                actions.push(fault);
+            }
+        }
         if is_calm {
             actions.push(Action::Finish);
         }
@@ -97,13 +82,13 @@ impl Model for Scenario {
     fn properties(&self) -> Vec<Property<Self>> {
         // A property is a plain function, so each promise and each sight needs its own.
         macro_rules! always {
-            ($($it:ident),+) => {[$(Property::always(stringify!($it), |_, world: &World| {
-                !world.record.has_broken(Promise::$it)
+            ($($name:ident),+) => {[$(Property::always(stringify!($name), |_, world: &World| {
+                !world.record.has_broken(Promise::$name)
             })),+]};
         }
         macro_rules! sometimes {
-            ($($it:ident),+) => {[$((Sight::$it, Property::sometimes(stringify!($it), |_, world: &World| {
-                world.shows(Sight::$it)
+            ($($name:ident),+) => {[$((Sight::$name, Property::sometimes(stringify!($name), |_, world: &World| {
+                world.shows(Sight::$name)
             }))),+]};
         }
         let promises = always!(
@@ -142,6 +127,49 @@ impl Model for Scenario {
             .into_iter()
             .chain(sights.map(|(_, property)| property))
             .collect()
+    }
+}
+
+/// Adds what the caller or the process of a client can do next.
+fn caller_actions(world: &World, me: usize, actions: &mut Vec<Action>, faults: &mut Vec<Action>) {
+    let client = &world.clients[me];
+    if client.is_paused {
+        actions.push(Action::Resume(me));
+        return;
+    }
+    let Some(request) = &client.request else {
+        actions.push(Action::Start(me));
+        return;
+    };
+
+    if client.holds(world.now) {
+        actions.push(Action::Release(me));
+    } else if request.waits() {
+        faults.push(Action::Leave(me));
+    }
+    if request.ended().is_none() {
+        faults.push(Action::Pause(me));
+    }
+    if world.scenario.lazy == Some(me) && request.is_granted() {
+        actions.push(Action::Poll(me));
+    }
+}
+
+/// Adds what can happen to the channels of a client whose request is not finished.
+fn channel_actions(world: &World, me: usize, actions: &mut Vec<Action>, faults: &mut Vec<Action>) {
+    let client = &world.clients[me];
+    if client.is(|request| request.is_finished(world.now)) {
+        return;
+    }
+
+    for (node, channel) in client.channels.iter().enumerate() {
+        match channel.fault {
+            Some(Fault::Cut | Fault::Jammed) => actions.push(Action::Heal(me, node)),
+            None => faults.extend([Action::Cut(me, node), Action::Jam(me, node)]),
+        }
+        if channel.open.is_some() || !channel.pushes.is_empty() {
+            faults.push(Action::Break(me, node));
+        }
     }
 }
 
@@ -190,9 +218,11 @@ pub(super) fn walk(scenario: &Scenario, states: usize, sought: Option<Promise>) 
     let names: BTreeSet<_> = names
         .filter(|name| format!("{sought:?}").contains(name))
         .collect();
-    let enough = sought.map_or(HasDiscoveries::AnyFailures, |_| {
-        HasDiscoveries::AnyOf(names)
-    });
+    let enough = match sought {
+        Some(_) => HasDiscoveries::AnyOf(names),
+        None => HasDiscoveries::AnyFailures,
+    };
+
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     // With one thread, a seed always gives the same walks.
     let checker = checker(scenario, states).threads(1).finish_when(enough);
@@ -209,8 +239,15 @@ fn checker(scenario: &Scenario, states: usize) -> CheckerBuilder<Scenario> {
 
 fn findings(scenario: &Scenario, checker: &impl Checker<Scenario>) -> Findings {
     let mut found = checker.discoveries();
-    let mut unseen = scenario.shows.to_vec();
-    unseen.retain(|sight| found.remove(&*format!("{sight:?}")).is_none());
+    let mut unseen = Vec::new();
+    for &sight in scenario.shows {
+        let path = found.remove(&*format!("{sight:?}"));
+        if path.is_none() {
+            unseen.push(sight);
+        }
+    }
+
+    // Every discovery that is not a sight is a broken promise.
     let broken = found
         .into_iter()
         .map(|(name, path)| (name, path.into_actions()))
@@ -248,13 +285,17 @@ impl Chooser<Scenario> for RareFaults {
             Action::Restart(_) | Action::Leave(_) | Action::Pause(_) | Action::Finish => 2,
             Action::Cut(..) | Action::Jam(..) => 1,
         };
+
+        // Draw a point in the sum of the weights, and find the action whose share contains it.
         *rng = digest(rng);
-        let mut rest = *rng % actions.iter().map(weight).sum::<u64>();
-        let is_hit = |action| {
-            rest.checked_sub(weight(action))
-                .map(|left| rest = left)
-                .is_none()
-        };
-        actions.iter().position(is_hit).expect("less than the sum")
+        let point = *rng % actions.iter().map(weight).sum::<u64>();
+        let mut sum = 0;
+        for (index, action) in actions.iter().enumerate() {
+            sum += weight(action);
+            if point < sum {
+                return index;
+            }
+        }
+        unreachable!("the point is less than the sum")
     }
 }

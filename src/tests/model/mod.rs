@@ -34,6 +34,7 @@ fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -
     } else {
         states
     };
+
     let mut failures = Vec::new();
     for scenario in scenarios {
         let name = scenario.name;
@@ -91,7 +92,7 @@ fn each_lie_of_the_servers_breaks_a_promise() {
     ] {
         let honest = storms()
             .into_iter()
-            .find(|it| it.name == name)
+            .find(|scenario| scenario.name == name)
             .expect("a scenario");
         let Findings { states, broken, .. } =
             walk(&Scenario { lie, ..honest }, 300_000, Some(promise));

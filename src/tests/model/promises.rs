@@ -58,66 +58,88 @@ pub(super) struct Record {
     /// One bit for each client that has had a guard, and for each whose guard has expired.
     pub(super) served: u8,
     expired: u8,
-    /// For each client: what its token must exceed, and one bit for each client that it must not
-    /// pass.
+    /// For each client, what its token must exceed.
     least: [u64; 4],
+    /// For each client, one bit for each client that it must not pass.
     behind: [u8; 4],
 }
 
 impl Record {
     pub(super) fn has_broken(&self, promise: Promise) -> bool {
-        self.broken >> promise as u16 & 1 == 1
+        (self.broken >> promise as u16) & 1 == 1
     }
 
     pub(super) fn has_broken_any(&self) -> bool {
         self.broken != 0
     }
 
+    /// Records `promise` as broken unless it `holds`.
     fn expect(&mut self, promise: Promise, holds: bool) {
-        self.broken |= u16::from(!holds) << promise as u16;
+        if !holds {
+            self.broken |= 1 << promise as u16;
+        }
     }
 }
 
 impl World {
+    /// Checks the promises that must hold in every state.
     pub(super) fn check(&mut self) {
-        let (now, all) = (self.now, 0..self.clients.len());
+        let holders_fit = self.fit(self.holders().into_iter());
+        self.record.expect(Promise::Exclusion, holders_fit);
+
+        for node in 0..self.servers.len() {
+            self.check_node(node);
+        }
+        for me in 0..self.clients.len() {
+            self.check_client(me);
+        }
+    }
+
+    /// Compares what the requests believe about a node with each other, and with its keys.
+    fn check_node(&mut self, node: usize) {
+        // A holder's repair may overfill a semaphore's node.
+        let counts = |me: &usize| !self.is_permit(*me) && self.counts(*me, node);
+        let counts_fit = self.fit((0..self.clients.len()).filter(counts));
+        self.record.expect(Promise::OneCount, counts_fit);
+
+        // A restart loses votes that still count, and a backup brings released ones back.
+        let now = self.now;
+        let server = &self.servers[node];
+        let may_lack = server.restarts > 0 && now < server.started.plus(TTL);
+        let may_keep = server.restarts > 0 && self.scenario.has_backups;
+
+        for request in self.clients.iter().flat_map(|client| &client.request) {
+            if request.counts(node, now) && !may_lack {
+                let stands = server.has(request, now) == Has::Vote;
+                self.record.expect(Promise::CountedVoteStands, stands);
+            }
+            if request.is_finished(now) && !may_keep {
+                let is_gone = server.has(request, now) == Has::Nothing;
+                self.record.expect(Promise::NothingLeft, is_gone);
+            }
+        }
+    }
+
+    /// Checks the promises about a single request.
+    fn check_client(&mut self, me: usize) {
+        let client = &self.clients[me];
+        let bit = 1 << me;
+
+        if client.holds(self.now) {
+            let has_expired = self.record.expired & bit != 0;
+            self.record.expect(Promise::NoRevival, !has_expired);
+        } else if self.record.served & bit != 0 {
+            self.record.expired |= bit;
+        }
+
+        self.record
+            .expect(Promise::SplitsResolve, client.give_backs < MANY);
+
+        // A new lease may rest on a bare quorum, which one restart breaks.
         let has_restarted = self.servers.iter().any(|server| server.restarts > 0);
-        let fit = self.fit(all.clone().filter(|me| self.clients[*me].holds(now)));
-        self.record.expect(Promise::Exclusion, fit);
-        for (node, server) in self.servers.iter().enumerate() {
-            // A holder's repair may overfill a semaphore's node.
-            let counts = |me: &usize| !self.is_permit(*me) && self.counts(*me, node);
-            let fit = self.fit(all.clone().filter(counts));
-            self.record.expect(Promise::OneCount, fit);
-            let may_lack = server.restarts > 0 && now < server.started.plus(TTL);
-            let may_keep = server.restarts > 0 && self.scenario.has_backups;
-            for request in self.clients.iter().flat_map(|client| &client.request) {
-                if request.counts(node, now) && !may_lack {
-                    let stands = server.has(request, now) == Has::Vote;
-                    self.record.expect(Promise::CountedVoteStands, stands);
-                }
-                if request.is_finished(now) && !may_keep {
-                    let is_gone = server.has(request, now) == Has::Nothing;
-                    self.record.expect(Promise::NothingLeft, is_gone);
-                }
-            }
-        }
-        for (me, client) in self.clients.iter().enumerate() {
-            if client.holds(now) {
-                self.record
-                    .expect(Promise::NoRevival, self.record.expired >> me & 1 == 0);
-            } else {
-                self.record.expired |= self.record.served & 1 << me;
-            }
-            self.record
-                .expect(Promise::SplitsResolve, client.give_backs < MANY);
-            // A new lease may rest on a bare quorum, which one restart breaks.
-            let is_lost = client.is(|request| matches!(request.ended(), Some(End::Lost(_))));
-            self.record.expect(
-                Promise::LeaseSurvives,
-                !is_lost || client.mishaps > 1 || has_restarted,
-            );
-        }
+        let may_be_lost = client.mishaps > 1 || has_restarted;
+        self.record
+            .expect(Promise::LeaseSurvives, may_be_lost || !client.is(is_lost));
     }
 
     /// Call this after all clients have done their due work.
@@ -126,6 +148,7 @@ impl World {
         self.record.expect(Promise::NoSpin, rests);
     }
 
+    /// Notes which waiters the new request of `me` must not pass.
     pub(super) fn note_start(&mut self, me: usize) {
         for (other, client) in self.clients.iter().enumerate() {
             let is_recorded = client.is(|request| request.waits() && request.recorded().is_some());
@@ -135,26 +158,38 @@ impl World {
         }
     }
 
+    /// Checks the token and the turn of a grant, and notes whose tokens must exceed this one.
     pub(super) fn note_grant(&mut self, me: usize, token: u64) {
         self.record.served |= 1 << me;
         self.record
             .expect(Promise::RisingTokens, token > self.record.least[me]);
+
         for (other, client) in self.clients.iter().enumerate() {
-            let must_exceed = match self.is_permit(me) {
-                true => client.request.is_none(),
-                false => !self.fit([me, other].into_iter()) && !client.is(|it| !it.waits()),
+            let is_unstarted = client.request.is_none();
+            let must_exceed = if self.is_permit(me) {
+                is_unstarted
+            } else {
+                let conflicts = !self.fit([me, other].into_iter());
+                conflicts && (is_unstarted || client.is(Request::waits))
             };
+
             if must_exceed {
                 self.record.least[other] = self.record.least[other].max(token);
             }
+
             // A waiter loses its turn if it is cut off or not polled.
             let is_there = client.mishaps <= 1 && self.scenario.lazy != Some(other);
-            let is_passed = self.record.behind[me] >> other & 1 == 1 && client.is(Request::waits);
+            let was_ahead = (self.record.behind[me] >> other) & 1 == 1;
+            let is_passed = was_ahead && client.is(Request::waits);
             self.record.expect(Promise::Order, !(is_passed && is_there));
         }
-        (self.record.least[me], self.record.behind[me]) = (0, 0);
+
+        // These have served their purpose, and would only tell equal states apart.
+        self.record.least[me] = 0;
+        self.record.behind[me] = 0;
     }
 
+    /// Checks the promises that can be judged only at the end of a run.
     pub(super) fn note_finish(&mut self) {
         let is_stuck = !self.is_over() && !self.record.has_broken_any();
         self.record.expect(Promise::NobodyStuck, !is_stuck);
@@ -165,14 +200,22 @@ impl World {
 
     /// Whether these clients may all hold at once.
     fn fit(&self, clients: impl Iterator<Item = usize>) -> bool {
-        let (mut used, mut most, mut has_readers) = (0, 1, false);
+        let mut used = 0;
+        let mut most = 1;
+
+        let mut has_readers = false;
         for client in clients {
             match self.scenario.asks[client].kind {
                 Kind::Exclusive => used += 1,
                 Kind::Shared => has_readers = true,
-                Kind::Permit { weight, limit } => (used, most) = (used + weight, most.max(limit)),
+                Kind::Permit { weight, limit } => {
+                    used += weight;
+                    most = most.max(limit);
+                }
             }
         }
+
+        // All readers together take the place of one writer.
         used + u32::from(has_readers) <= most
     }
 
@@ -180,10 +223,12 @@ impl World {
         matches!(self.scenario.asks[me].kind, Kind::Permit { .. })
     }
 
+    /// Whether a client counts the vote of a node.
     pub(super) fn counts(&self, me: usize, node: usize) -> bool {
         self.clients[me].is(|request| request.counts(node, self.now))
     }
 
+    /// What a node really has for a client.
     pub(super) fn has(&self, me: usize, node: usize) -> Has {
         let request = self.clients[me].request.as_ref();
         request.map_or(Has::Nothing, |request| {
@@ -191,12 +236,14 @@ impl World {
         })
     }
 
+    /// Whether this state is an instance of `sight`.
     pub(super) fn shows(&self, sight: Sight) -> bool {
         let is_stray = |op| self.strays.iter().any(|(_, call)| call.command.op == op);
         let any_channel = |test: &dyn Fn(usize, &Client, usize) -> bool| {
             let mut clients = self.clients.iter().enumerate();
             clients.any(|(me, client)| (0..self.servers.len()).any(|node| test(me, client, node)))
         };
+
         let in_grace = |client: &Client, node| client.nodes.grace_end(node) > self.now;
         match sight {
             Sight::AllServed => self.record.served.count_ones() as usize == self.clients.len(),
@@ -207,11 +254,8 @@ impl World {
             Sight::Refusal => self
                 .clients
                 .iter()
-                .any(|c| c.is(|r| r.ended() == Some(End::NotFree))),
-            Sight::LostLease => self
-                .clients
-                .iter()
-                .any(|c| c.is(|r| matches!(r.ended(), Some(End::Lost(_))))),
+                .any(|client| client.is(|request| request.ended() == Some(End::NotFree))),
+            Sight::LostLease => self.clients.iter().any(|client| client.is(is_lost)),
             Sight::StalePush => any_channel(&|_, client, node| {
                 let channel = &client.channels[node];
                 channel
@@ -242,6 +286,10 @@ impl World {
             }),
         }
     }
+}
+
+fn is_lost(request: &Request) -> bool {
+    matches!(request.ended(), Some(End::Lost(_)))
 }
 
 /// A situation that some state of a scenario must reach.

@@ -69,11 +69,22 @@ pub(super) struct Server {
     pub(super) restarts: u64,
     deployed: Time,
     pub(super) started: Time,
-    /// Its clock's reading at the origin in microseconds, and its rate in microseconds per
-    /// millisecond.
-    clock: (u64, u64),
+    clock: Clock,
 }
 
+/// A server's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(super) struct Clock {
+    /// Its reading at [`Time::ORIGIN`].
+    pub(super) origin_micros: u64,
+    /// Its rate. An exact clock has 1000.
+    pub(super) micros_per_milli: u64,
+}
+
+/// The counter that [`Lie::RepeatsItsCounter`] reports.
+const REPEATED_COUNTER: u64 = 1 << 52;
+
+/// The reply to a call, and the pushes that the call caused.
 type Outcome = (Result<Reply, Cause>, Vec<Push>);
 
 thread_local! {
@@ -83,11 +94,10 @@ thread_local! {
 }
 
 impl Server {
-    pub(super) fn new(started: Time, clock: (u64, u64), keeps_backup: bool) -> Self {
-        let (store, backup) = (Shared::default(), keeps_backup.then(Shared::default));
+    pub(super) fn new(started: Time, clock: Clock, keeps_backup: bool) -> Self {
         Self {
-            store,
-            backup,
+            store: Shared::default(),
+            backup: keeps_backup.then(Shared::default),
             restarts: 0,
             deployed: started,
             started,
@@ -98,7 +108,7 @@ impl Server {
     pub(super) fn clock(&self, now: Time) -> NodeClock {
         let elapsed = now.since(Time::ORIGIN).as_micros() as u64;
         NodeClock {
-            micros: self.clock.0 + elapsed * self.clock.1 / 1000,
+            micros: self.clock.origin_micros + elapsed * self.clock.micros_per_milli / 1000,
             at: now,
         }
     }
@@ -120,6 +130,7 @@ impl Server {
             latest_start: start,
             has_uptime: true,
         };
+
         SessionInfo {
             id: session_id,
             incarnation,
@@ -132,7 +143,8 @@ impl Server {
     /// Restarts without its last change if it keeps a backup, or else with no data.
     pub(super) fn restart(&mut self, now: Time) {
         self.store = self.backup.clone().unwrap_or_default();
-        (self.restarts, self.started) = (self.restarts + 1, now);
+        self.restarts += 1;
+        self.started = now;
     }
 
     /// Runs a call. Bit n of `listeners` says that client n is connected.
@@ -151,6 +163,7 @@ impl Server {
             result.clone()
         });
         let before = std::mem::replace(&mut self.store, store);
+
         if self.backup.is_some() && before != self.store {
             self.backup = Some(before);
         }
@@ -160,10 +173,13 @@ impl Server {
     /// Reads the keys as `common.lua` describes them.
     pub(super) fn has(&self, request: &Request, now: Time) -> Has {
         let [key, _, waiters, _] = request.resource().keys();
-        let (id, now) = (request.id().text(), self.millis(now) as i64);
+        let id = request.id().text();
+        let now = self.millis(now) as i64;
         if request.id().kind() == Kind::Exclusive && self.store.get(now, key) == Ok(Some(id)) {
             return Has::Vote;
         }
+
+        // A negative score is a shared vote, and says when that ends.
         let waiters = self.store.members(now, waiters).expect("a sorted set");
         match waiters.iter().find(|(_, other)| other == id) {
             Some((expiry, _)) if *expiry > now => Has::Place,
@@ -173,11 +189,13 @@ impl Server {
     }
 }
 
+/// Runs a call through the real scripts, and applies `lie` to its command and to its outcome.
 fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> Outcome {
     let Call {
         mut command,
         mut deadline,
     } = call;
+
     match (lie, command.op) {
         (Lie::KeepsWhatIsReleased, Op::Release) => {
             return (Ok(Reply::Released { found: true }), Vec::new());
@@ -193,9 +211,10 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
     let subscribers = |channel: &str| {
         (0..8)
             .filter(listens)
-            .filter(|it| channel_of(*it) == channel)
+            .filter(|client| channel_of(*client) == channel)
             .count()
     };
+
     let batch = Invocation::batch(slice::from_ref(&command), deadline, 3, "");
     let (reply, messages) = invoke(&batch, store, micros, subscribers);
 
@@ -204,15 +223,21 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
         .pop()
         .map(|reply| reply.expect("no command fails"));
     let mut reply = reply.ok_or(Cause::Late);
-    let pushes = messages
+    let mut pushes: Vec<Push> = messages
         .iter()
-        .map(|message| codec::push(&message.payload).expect("a push"));
-    let mut pushes: Vec<Push> = pushes.filter(|_| lie != Lie::TellsNobody).collect();
+        .map(|message| codec::push(&message.payload).expect("a push"))
+        .collect();
+
+    if lie == Lie::TellsNobody {
+        pushes.clear();
+    }
     if lie == Lie::RepeatsItsCounter {
-        pushes.iter_mut().for_each(|push| push.counter = 1 << 52);
+        for push in &mut pushes {
+            push.counter = REPEATED_COUNTER;
+        }
     }
     match (lie, &mut reply) {
-        (Lie::RepeatsItsCounter, Ok(Reply::Voted { counter, .. })) => *counter = 1 << 52,
+        (Lie::RepeatsItsCounter, Ok(Reply::Voted { counter, .. })) => *counter = REPEATED_COUNTER,
         (
             Lie::ListsNobody,
             Ok(Reply::Voted {

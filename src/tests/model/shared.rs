@@ -9,11 +9,20 @@ use std::{
 /// A value that is copied on write, and remembers its hash. Values with equal hashes count as
 /// equal, as states do.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shared<T>(Arc<(T, OnceLock<u64>)>);
+pub(super) struct Shared<T>(Arc<Inner<T>>);
+
+#[derive(Clone, Debug, Default)]
+struct Inner<T> {
+    value: T,
+    hash: OnceLock<u64>,
+}
 
 impl<T> Shared<T> {
     pub(super) fn new(value: T) -> Self {
-        Self(Arc::new((value, OnceLock::new())))
+        Self(Arc::new(Inner {
+            value,
+            hash: OnceLock::new(),
+        }))
     }
 }
 
@@ -21,21 +30,23 @@ impl<T> Deref for Shared<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        &self.0.0
+        &self.0.value
     }
 }
 
 impl<T: Clone> DerefMut for Shared<T> {
     fn deref_mut(&mut self) -> &mut T {
-        let (value, hash) = Arc::make_mut(&mut self.0);
-        hash.take();
-        value
+        let inner = Arc::make_mut(&mut self.0);
+        // The caller may change the value.
+        inner.hash.take();
+        &mut inner.value
     }
 }
 
 impl<T: Hash> Hash for Shared<T> {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(*self.0.1.get_or_init(|| digest(&self.0.0)));
+        let hash = self.0.hash.get_or_init(|| digest(&self.0.value));
+        state.write_u64(*hash);
     }
 }
 

@@ -6,16 +6,35 @@ use super::{
     client::{Client, Fault, Open, addressee},
     promises::Record,
     scenario::{Budget, Scenario, TTL},
-    server::{Call, Lie, Server},
+    server::{Call, Clock, Lie, Server},
     shared::Shared,
 };
 use crate::{
     error::Cause,
     proto::{
+        message::Push,
         request::{End, Request},
         time::Time,
     },
 };
+
+const EXACT: Clock = Clock {
+    origin_micros: 1_700_000_000_000_000,
+    micros_per_milli: 1000,
+};
+
+/// The most that the protocol allows: half a grace of skew, and one percent of drift.
+const SKEWED: [Clock; 3] = [
+    Clock {
+        origin_micros: EXACT.origin_micros + 300_000,
+        micros_per_milli: 1009,
+    },
+    EXACT,
+    Clock {
+        origin_micros: EXACT.origin_micros + 80_000,
+        micros_per_milli: 992,
+    },
+];
 
 /// What can happen. A pair of numbers is a client and a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,23 +95,17 @@ pub(super) struct World {
 impl World {
     /// The state after the scenario's opening.
     pub(super) fn new(scenario: &Scenario) -> Self {
-        const CLOCK: u64 = 1_700_000_000_000_000;
-        // The most that the protocol allows: half a grace of skew, and one percent of drift.
-        const SKEWED: [(u64, u64); 3] = [
-            (CLOCK + 300_000, 1009),
-            (CLOCK, 1000),
-            (CLOCK + 80_000, 992),
-        ];
         let now = Time::ORIGIN.plus(Duration::from_secs(10));
         let started = if scenario.is_new { now } else { Time::ORIGIN };
         let server = |node: usize| {
             let clock = if scenario.is_skewed {
                 SKEWED[node % 3]
             } else {
-                (CLOCK, 1000)
+                EXACT
             };
             Shared::new(Server::new(started, clock, scenario.has_backups))
         };
+
         let mut world = Self {
             scenario: Arc::new(scenario.clone()),
             now,
@@ -102,16 +115,23 @@ impl World {
             left: scenario.budget,
             record: Record::default(),
         };
-        let early = (0..scenario.asks.len()).filter(|me| Some(*me) != scenario.newcomer);
-        early.for_each(|me| world.boot(me));
+
+        for me in 0..scenario.asks.len() {
+            if scenario.newcomer != Some(me) {
+                world.boot(me);
+            }
+        }
         world.apply_all(scenario.opening);
         world
     }
 
     pub(super) fn apply_all(&mut self, actions: &[Action]) {
-        actions.iter().for_each(|action| self.apply(*action));
+        for action in actions {
+            self.apply(*action);
+        }
     }
 
+    /// Carries out an action, and then checks the promises.
     pub(super) fn apply(&mut self, action: Action) {
         let now = self.now;
         match action {
@@ -136,19 +156,13 @@ impl World {
             }
             Action::Run(me, node) => self.run(me, node),
             Action::Hear(me, node) => self.hear(me, node),
-            Action::Push(me, node, nth) | Action::Repeat(me, node, nth) => {
-                let channel = &mut self.clients[me].channels[node];
-                let (mut push, session_id) = (channel.pushes[nth], channel.session_id);
-                if matches!(action, Action::Push(..)) {
-                    channel.pushes.remove(nth);
-                }
-                if self.scenario.lie == Lie::RestampsPushes && push.expiry.is_some() {
-                    push.expiry = channel.expiry;
-                }
-                self.clients[me].with(now, |request, cx| {
-                    request.handle_push(node, session_id, push, cx)
-                });
-                self.go_on(me);
+            Action::Push(me, node, nth) => {
+                let push = self.clients[me].channels[node].pushes.remove(nth);
+                self.hear_push(me, node, push);
+            }
+            Action::Repeat(me, node, nth) => {
+                let push = self.clients[me].channels[node].pushes[nth];
+                self.hear_push(me, node, push);
             }
             Action::Stray(nth) => {
                 let (node, call) = self.strays.remove(nth);
@@ -166,26 +180,18 @@ impl World {
                 }
             }
             Action::Pause(me) => {
-                let client = &mut *self.clients[me];
-                (client.is_paused, client.mishaps) = (true, u8::MAX);
+                self.clients[me].is_paused = true;
+                self.clients[me].mishaps = u8::MAX;
             }
             Action::Resume(me) => {
                 self.clients[me].is_paused = false;
                 // The replies may be handled before any timer.
-                (0..self.servers.len()).for_each(|node| self.hear(me, node));
+                for node in 0..self.servers.len() {
+                    self.hear(me, node);
+                }
                 self.go_on(me);
             }
-            Action::Restart(node) => {
-                self.servers[node].restart(now);
-                self.strays.retain(|(other, _)| *other != node);
-                let strays = self.strays.clone();
-                for me in 0..self.clients.len() {
-                    if self.clients[me].channels[node].status.session.is_ok() {
-                        self.reconnect(me, node);
-                    }
-                }
-                self.strays = strays;
-            }
+            Action::Restart(node) => self.restart(node),
             Action::Wait => self.advance_to(self.next_moment().unwrap_or(now)),
             Action::Pass(millis) => self.pass(now.plus(Duration::from_millis(millis))),
             Action::Finish => self.finish(),
@@ -193,26 +199,47 @@ impl World {
         self.check();
     }
 
+    /// Restarts a server, which breaks its connections. No command sent before can run afterwards.
+    fn restart(&mut self, node: usize) {
+        self.servers[node].restart(self.now);
+
+        for me in 0..self.clients.len() {
+            if self.clients[me].channels[node].status.session.is_ok() {
+                self.reconnect(me, node);
+            }
+        }
+
+        // This comes last, because reconnecting turns open calls into strays.
+        self.strays.retain(|(other, _)| *other != node);
+    }
+
+    /// Starts a client's process, which connects to all servers.
     fn boot(&mut self, me: usize) {
         self.clients[me].is_running = true;
-        (0..self.servers.len()).for_each(|node| self.reconnect(me, node));
+        for node in 0..self.servers.len() {
+            self.reconnect(me, node);
+        }
     }
 
     /// Ends a channel's connection, if it has one, and tries to reconnect.
     fn reconnect(&mut self, me: usize, node: usize) {
-        let (now, client) = (self.now, &mut *self.clients[me]);
+        let now = self.now;
+        let client = &mut *self.clients[me];
         if !client.is_running {
             return;
         }
-        self.strays.extend(
-            client
-                .fail(node, Cause::Broken, now)
-                .map(|call| (node, call)),
-        );
+
+        if let Some(call) = client.fail(node, Cause::Broken, now) {
+            self.strays.push((node, call));
+        }
         let channel = &mut client.channels[node];
         channel.pushes.clear();
-        let session = self.servers[node].session(channel.session_id + 1, now, self.scenario.lie);
-        let session = Some(session).filter(|_| channel.fault != Some(Fault::Cut));
+
+        let session = if channel.fault == Some(Fault::Cut) {
+            None
+        } else {
+            Some(self.servers[node].session(channel.session_id + 1, now, self.scenario.lie))
+        };
         client.connect(node, session, self.scenario.wait_after_cold_start, now);
         self.go_on(me);
     }
@@ -225,6 +252,7 @@ impl World {
         }
     }
 
+    /// Runs a call on a server, and puts its pushes in flight to the clients that are connected.
     fn execute(&mut self, node: usize, call: &Call) -> Open {
         let listens = |me: &usize| self.clients[*me].channels[node].status.session.is_ok();
         let listeners = (0..self.clients.len())
@@ -232,28 +260,44 @@ impl World {
             .map(|me| 1 << me)
             .sum();
         let (reply, pushes) = self.servers[node].run(call, self.now, listeners, self.scenario.lie);
-        for push in pushes
-            .into_iter()
-            .filter(|push| listeners >> addressee(push) & 1 == 1)
-        {
-            self.clients[addressee(&push)].channels[node]
-                .pushes
-                .push(push);
+
+        for push in pushes {
+            let me = addressee(&push);
+            if (listeners >> me) & 1 == 1 {
+                self.clients[me].channels[node].pushes.push(push);
+            }
         }
         Open::Answered(reply)
     }
 
+    /// Hands a client the reply in flight, if there is one and the client is not paused.
     fn hear(&mut self, me: usize, node: usize) {
         let client = &mut *self.clients[me];
-        if let (Some((Open::Answered(reply), _)), false) =
-            (client.channels[node].open.clone(), client.is_paused)
-        {
-            client.channels[node].open = None;
-            client.with(self.now, |request, cx| {
-                request.handle_reply(node, reply, cx)
-            });
-            self.go_on(me);
+        if client.is_paused {
+            return;
         }
+        let Some((Open::Answered(reply), _)) = client.channels[node].open.clone() else {
+            return;
+        };
+
+        client.channels[node].open = None;
+        client.with(self.now, |request, cx| {
+            request.handle_reply(node, reply, cx)
+        });
+        self.go_on(me);
+    }
+
+    fn hear_push(&mut self, me: usize, node: usize, mut push: Push) {
+        let channel = &self.clients[me].channels[node];
+        let session_id = channel.session_id;
+        if self.scenario.lie == Lie::RestampsPushes && push.expiry.is_some() {
+            push.expiry = channel.expiry;
+        }
+
+        self.clients[me].with(self.now, |request, cx| {
+            request.handle_push(node, session_id, push, cx)
+        });
+        self.go_on(me);
     }
 
     fn poll(&mut self, me: usize) {
@@ -273,6 +317,7 @@ impl World {
         self.clients[me].transmit(self.now);
     }
 
+    /// When some client has something to do next.
     pub(super) fn next_moment(&self) -> Option<Time> {
         let clients = self.clients.iter().zip(self.scenario.asks);
         clients
@@ -280,35 +325,40 @@ impl World {
             .min()
     }
 
+    /// Moves the time forward while nothing arrives. Calls time out, and clients do what is due.
     fn advance_to(&mut self, time: Time) {
         self.now = self.now.max(time);
         let now = self.now;
+
+        // The promises must hold before any client has had a chance to react.
         self.check();
+
         for me in 0..self.clients.len() {
             let client = &mut *self.clients[me];
+
             // Replies and heartbeats keep the clock readings fresh.
             for (channel, server) in client.channels.iter_mut().zip(&self.servers) {
-                channel
-                    .status
-                    .session
-                    .iter_mut()
-                    .for_each(|session| session.clock = server.clock(now));
-            }
-            client.update_nodes(self.scenario.wait_after_cold_start);
-            for node in 0..self.servers.len() {
-                let channel = &client.channels[node];
-                if !client.is_paused
-                    && channel
-                        .open
-                        .as_ref()
-                        .is_some_and(|(_, until)| *until <= now)
-                {
-                    let stray = client.fail(node, Cause::TimedOut, now);
-                    self.strays.extend(stray.map(|call| (node, call)));
+                if let Ok(session) = &mut channel.status.session {
+                    session.clock = server.clock(now);
                 }
             }
+            client.update_nodes(self.scenario.wait_after_cold_start);
+
+            for node in 0..self.servers.len() {
+                let is_overdue = client.channels[node]
+                    .timeout()
+                    .is_some_and(|until| until <= now);
+                if client.is_paused || !is_overdue {
+                    continue;
+                }
+                if let Some(call) = client.fail(node, Cause::TimedOut, now) {
+                    self.strays.push((node, call));
+                }
+            }
+
             self.go_on(me);
         }
+
         // The scripts' own tests show that a command does nothing after its deadline.
         let may_run =
             |(node, call): &(usize, Call)| self.servers[*node].millis(now) <= call.deadline;
@@ -325,25 +375,7 @@ impl World {
             .enumerate()
             .filter(|(_, client)| client.is_running);
         clients.flat_map(|(me, client)| {
-            client
-                .channels
-                .iter()
-                .enumerate()
-                .flat_map(move |(node, channel)| {
-                    let (flows, hears) = (
-                        channel.fault.is_none(),
-                        channel.fault.is_none() && !client.is_paused,
-                    );
-                    let call = match channel.open {
-                        None if channel.status.attempt.is_none() => Some(Action::Dial(me, node)),
-                        Some((Open::Sent(_), _)) if flows => Some(Action::Deliver(me, node)),
-                        Some((Open::Answered(_), _)) if hears => Some(Action::Hear(me, node)),
-                        _ => None,
-                    };
-                    let pushes = 0..if hears { channel.pushes.len() } else { 0 };
-                    call.into_iter()
-                        .chain(pushes.map(move |nth| Action::Push(me, node, nth)))
-                })
+            (0..client.channels.len()).flat_map(move |node| arrivals_on(client, me, node))
         })
     }
 
@@ -354,6 +386,7 @@ impl World {
         }
     }
 
+    /// See [`Action::Pass`].
     fn pass(&mut self, end: Time) {
         self.settle();
         while self.now < end && !self.record.has_broken_any() {
@@ -363,31 +396,32 @@ impl World {
         }
     }
 
+    /// See [`Action::Finish`].
     fn finish(&mut self) {
         for me in 0..self.clients.len() {
-            (0..self.servers.len()).for_each(|node| self.apply(Action::Heal(me, node)));
+            for node in 0..self.servers.len() {
+                self.apply(Action::Heal(me, node));
+            }
             self.apply(Action::Resume(me));
         }
+
         // This leaves time for a grace, and for leftover votes to expire.
         let end = self.now.plus(3 * TTL);
+
         while !self.is_over() && self.now < end && !self.record.has_broken_any() {
             self.settle();
-            self.scenario
-                .lazy
-                .inspect(|me| self.apply(Action::Poll(*me)));
-            match self
-                .clients
-                .iter()
-                .position(|client| client.holds(self.now))
-            {
-                Some(holder) => self.apply(Action::Release(holder)),
-                None if self.arrivals().next().is_some() || self.is_over() => {}
-                None => {
-                    self.check_for_spin();
-                    self.advance_to(self.next_moment().unwrap_or(end));
-                }
+            if let Some(me) = self.scenario.lazy {
+                self.apply(Action::Poll(me));
+            }
+
+            if let Some(&holder) = self.holders().first() {
+                self.apply(Action::Release(holder));
+            } else if self.arrivals().next().is_none() && !self.is_over() {
+                self.check_for_spin();
+                self.advance_to(self.next_moment().unwrap_or(end));
             }
         }
+
         self.note_finish();
     }
 
@@ -404,6 +438,24 @@ impl World {
             .filter(|me| self.clients[*me].holds(self.now))
             .collect()
     }
+}
+
+/// The arrivals that are possible on one channel.
+fn arrivals_on(client: &Client, me: usize, node: usize) -> impl Iterator<Item = Action> {
+    let channel = &client.channels[node];
+    // The commands of a paused client still reach the server.
+    let flows = channel.fault.is_none();
+    let hears = flows && !client.is_paused;
+
+    let call = match channel.open {
+        None if channel.status.attempt.is_none() => Some(Action::Dial(me, node)),
+        Some((Open::Sent(_), _)) if flows => Some(Action::Deliver(me, node)),
+        Some((Open::Answered(_), _)) if hears => Some(Action::Hear(me, node)),
+        _ => None,
+    };
+    let push_count = if hears { channel.pushes.len() } else { 0 };
+    let pushes = (0..push_count).map(move |nth| Action::Push(me, node, nth));
+    call.into_iter().chain(pushes)
 }
 
 impl fmt::Debug for World {
