@@ -58,7 +58,8 @@ fn summarize(infos: &[String], ids: &mut Vec<String>) -> Vec<String> {
             ids.extend(Some(info[field].clone()).filter(|id| !ids.contains(id)));
             ids.iter().position(|id| *id == info[field]).unwrap()
         });
-        let (role, backlog) = (&info["role"], &info["repl_backlog_active"]);
+        let role = &info["role"];
+        let backlog = &info["repl_backlog_active"];
         format!(
             "{role}, id {id} after {former}, backlog {backlog}, offset {:?}",
             offset(info).cmp(&offset(&infos[0]))
@@ -78,14 +79,13 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
         "--repl-ping-replica-period",
         "3600",
     ];
-    let (real, network) = (
-        [(); 2].map(|()| Server::start_tcp(&options)),
-        Network::new(),
-    );
+    let real = [(); 2].map(|()| Server::start_tcp(&options));
+    let network = Network::new();
     for _ in &real {
         network.state().fleet.add(ServerMode::Standalone);
     }
-    let (mut real_ids, mut fake_ids) = (Vec::new(), Vec::new());
+    let mut real_ids = Vec::new();
+    let mut fake_ids = Vec::new();
     let planned = [Write(0), Follow(1, 0), Write(0), HandOver(0, 1)];
     let lossless = [Write(1), Promote(0), Follow(1, 0)];
     let lossy = [Stall(1), Write(0), Promote(1), Follow(0, 1)];
@@ -121,10 +121,10 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
             |server| from_redis_value(ask(&network, server, "INFO replication").unwrap()).unwrap();
         let expected = summarize(&[0, 1].map(info), &mut fake_ids);
         until(&format!("{step:?} gives {expected:?}"), || {
-            let (infos, mut ids) = (
-                real.each_ref().map(|it| it.text(&["INFO", "replication"])),
-                real_ids.clone(),
-            );
+            let infos = real
+                .each_ref()
+                .map(|server| server.text(&["INFO", "replication"]));
+            let mut ids = real_ids.clone();
             let is_same = summarize(&infos, &mut ids) == expected;
             real_ids = if is_same { ids } else { real_ids.clone() };
             is_same
@@ -135,7 +135,8 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
 
 #[tokio::test]
 async fn sentinels_reply_as_real_ones_do() {
-    let (real, network) = (Group::start(1).await, Network::new());
+    let real = Group::start(1).await;
+    let network = Network::new();
     let mut fake = Deployment::start(&mut network.state(), Topology::Sentinel, 1);
     real.discover().await;
     let answers = |command: &str| {
@@ -190,22 +191,23 @@ async fn sentinels_reply_as_real_ones_do() {
 
 #[tokio::test]
 async fn members_of_a_cluster_redirect_as_real_ones_do() {
-    let (real, network) = (Cluster::start(3).await, Network::new());
+    let real = Cluster::start(3).await;
+    let network = Network::new();
     let mut fake = Deployment::start(&mut network.state(), Topology::Cluster, 1);
     // Use the fake's order: the primaries, then their replicas.
     let members = real
         .shards
         .iter()
-        .map(|it| &it.primary)
-        .chain(real.shards.iter().map(|it| &it.replica));
+        .map(|shard| &shard.primary)
+        .chain(real.shards.iter().map(|shard| &shard.replica));
     let members: Vec<&Server> = members.collect();
     let agree = async |what| {
         let is_same = |(index, member): (usize, &&Server)| {
             let real = member
                 .try_command(&["GET", "b"])
                 .map_err(|error| error.code().map(str::to_owned));
-            let fake =
-                ask(&network, index, "GET b").map_err(|it| it.split(' ').next().map(str::to_owned));
+            let fake = ask(&network, index, "GET b")
+                .map_err(|error| error.split(' ').next().map(str::to_owned));
             real == fake
         };
         until(what, || members.iter().enumerate().all(is_same)).await;

@@ -42,7 +42,7 @@ fn words(invocation: &Invocation) -> Vec<String> {
     codec::words(&call)
         .into_iter()
         .skip(2)
-        .map(|it| String::from_utf8_lossy(it).into())
+        .map(|word| String::from_utf8_lossy(word).into())
         .collect()
 }
 

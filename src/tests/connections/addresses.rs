@@ -22,7 +22,8 @@ fn point(cluster: &MemoryDeployment, name: &str, server: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn s1_a_client_follows_an_address_that_moves_while_the_old_server_lives() {
-    let ((listener, _listening), cluster) = (Listener::listen(), servers(2).await);
+    let (listener, _listening) = Listener::listen();
+    let cluster = servers(2).await;
     point(&cluster, "redis", 0);
     let early = builder(&cluster, 0, &["redis"]).connect().await.unwrap();
     point(&cluster, "redis", 1);
@@ -36,7 +37,8 @@ async fn s1_a_client_follows_an_address_that_moves_while_the_old_server_lives() 
 
 #[tokio::test(start_paused = true)]
 async fn l6_a_client_keeps_its_connection_if_new_ones_fail() {
-    let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
+    let (listener, _listening) = Listener::listen();
+    let cluster = servers(1).await;
     let guard = super::connect(&cluster).await.lock("r", TTL).await.unwrap();
     cluster.network.state().link(0, 0).blocks_connecting = true;
     sleep(secs(300)).await;
@@ -45,7 +47,8 @@ async fn l6_a_client_keeps_its_connection_if_new_ones_fail() {
 
 #[tokio::test(start_paused = true)]
 async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_servers() {
-    let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
+    let (listener, _listening) = Listener::listen();
+    let cluster = servers(1).await;
     cluster.server(0).set_latency(millis(2));
     let unknown = || Err("NOSCRIPT No matching script".to_owned());
     tap(&cluster, move |_, exchange, reply| {
@@ -103,13 +106,13 @@ async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: b
     if resets {
         // When it reconnects, the waiter must not mistake server 3 for its original server.
         sleep(secs(2)).await;
-        let reset = |it: &mut crate::testing::network::NetworkState| {
-            it.connections
-                .values_mut()
-                .filter(|it| it.server == 3)
-                .for_each(|it| it.reset());
-        };
-        cluster.network.change(reset);
+        cluster.network.change(|state| {
+            for connection in state.connections.values_mut() {
+                if connection.server == 3 {
+                    connection.reset();
+                }
+            }
+        });
     }
     let next = timeout(3 * GRACE, waiting).await.unwrap().unwrap().unwrap();
     assert!(!guard.is_held(), "{guard:?} beside {next:?}");
@@ -177,7 +180,8 @@ async fn a_slow_resolver_is_named_and_waited_for() {
 
 #[tokio::test(start_paused = true)]
 async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid_that() {
-    let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
+    let (listener, _listening) = Listener::listen();
+    let cluster = servers(1).await;
     cluster.server(0).restart();
     let remote = || builder(&cluster, 0, &["memory-0"]);
     let refused = remote()
@@ -194,7 +198,7 @@ async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid
     let warning = listener
         .told()
         .into_iter()
-        .find(|it| it.level == "WARN")
+        .find(|event| event.level == "WARN")
         .unwrap();
     assert!(warning.number("left_ms") > 29_000, "{warning:?}");
     assert!(

@@ -65,7 +65,7 @@ fn misbehaviours() -> Vec<(Vec<u8>, bool)> {
         .chain(endless);
     let cut_short = [Vec::new(), half_a_vote]
         .into_iter()
-        .flat_map(|it| [(it.clone(), false), (it, true)]);
+        .flat_map(|reply| [(reply.clone(), false), (reply, true)]);
     replies
         .map(|bytes| (bytes, false))
         .chain(cut_short)
@@ -90,7 +90,7 @@ async fn assert_recovers(cluster: &MemoryDeployment, client: &FifoRedlock) {
     sleep(3 * TTL).await;
     let health = client.health();
     assert!(
-        health.is_ready() && health.nodes().iter().all(|it| it.problem().is_none()),
+        health.is_ready() && health.nodes().iter().all(|node| node.problem().is_none()),
         "{health}"
     );
     assert!(cluster.servers().all(|node| node.keys_in_use().is_empty()));
@@ -100,12 +100,11 @@ async fn assert_recovers(cluster: &MemoryDeployment, client: &FifoRedlock) {
 async fn l4_one_hostile_node_of_three_costs_nothing() {
     for (bytes, closes) in misbehaviours() {
         let name = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
-        let ((cluster, client), began) = (beside(1, bytes, closes).await, Instant::now());
+        let (cluster, client) = beside(1, bytes, closes).await;
+        let began = Instant::now();
         let guard = client.lock("r", TTL).await.expect(&name);
-        let (token, mut ticket) = (
-            guard.fencing_token(),
-            client.lock("r", TTL).enqueue().await.expect(&name),
-        );
+        let token = guard.fencing_token();
+        let mut ticket = client.lock("r", TTL).enqueue().await.expect(&name);
         guard.release().await.expect(&name);
         assert!(
             ticket.acquire().await.expect(&name).fencing_token() > token,
@@ -144,9 +143,9 @@ async fn s1_two_hostile_nodes_of_three_never_grant_the_lock() {
 async fn a_hung_node_does_not_pile_up_requests() {
     let cluster = servers(3).await;
     let client = connect(&cluster).await;
-    cluster
-        .servers()
-        .for_each(|node| node.set_latency(millis(20)));
+    for node in cluster.servers() {
+        node.set_latency(millis(20));
+    }
     cluster.server(0).pause();
     let cycles = (0..50).map(async |name| {
         for _ in 0..50 {
@@ -164,8 +163,8 @@ async fn a_hung_node_does_not_pile_up_requests() {
     let queued = state
         .connections
         .values()
-        .filter(|it| it.server == 0)
-        .map(|it| it.commands.len());
+        .filter(|connection| connection.server == 0)
+        .map(|connection| connection.commands.len());
     let queued: Vec<_> = queued.collect();
     assert!(
         queued.len() <= 4 && queued.iter().sum::<usize>() < 100,

@@ -11,13 +11,15 @@ use tokio::{
 use super::{TTL, connect, connections, millis, secs, send_instead, servers, tap};
 use crate::{
     ErrorKind, FifoRedlock, LeaseLost,
-    testing::{MemoryDeployment, network::Socket, resp},
+    testing::{MemoryDeployment, resp},
 };
 
 fn reset_all(cluster: &MemoryDeployment) {
-    cluster
-        .network
-        .change(|state| state.connections.values_mut().for_each(Socket::reset));
+    cluster.network.change(|state| {
+        for connection in state.connections.values_mut() {
+            connection.reset();
+        }
+    });
 }
 
 #[tokio::test(start_paused = true)]
@@ -25,15 +27,17 @@ async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
     let cluster = servers(3).await;
     let guard = connect(&cluster).await.lock("r", TTL).await.unwrap();
     cluster.server(2).pause();
-    (0..2).for_each(|node| cluster.network.state().link(0, node).blocks_replies = true);
+    for node in 0..2 {
+        cluster.network.state().link(0, node).blocks_replies = true;
+    }
     let release = tokio::spawn(guard.release());
     sleep(millis(1)).await;
     reset_all(&cluster);
-    (0..2).for_each(|node| {
+    for node in 0..2 {
         cluster
             .network
-            .change(|it| it.link(0, node).blocks_replies = false)
-    });
+            .change(|state| state.link(0, node).blocks_replies = false)
+    }
     let outcome = release.await.unwrap();
     assert!(!outcome.is_err_and(|error| matches!(error.kind(), ErrorKind::Lost(_))));
 }
@@ -42,9 +46,9 @@ async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
 async fn l1_l6_a_client_connects_again_over_a_link_near_the_timeout() {
     let cluster = servers(3).await;
     let guard = connect(&cluster).await.lock("r", TTL).await.unwrap();
-    cluster
-        .servers()
-        .for_each(|node| node.set_latency(millis(480)));
+    for node in cluster.servers() {
+        node.set_latency(millis(480));
+    }
     reset_all(&cluster);
     sleep(2 * TTL).await;
     assert!(guard.is_held());
@@ -55,13 +59,9 @@ async fn l1_l6_a_client_connects_again_over_a_link_near_the_timeout() {
 async fn l1_a_client_replaces_connections_that_a_firewall_has_forgotten() {
     let cluster = servers(3).await;
     let client = connect(&cluster).await;
-    let forget = |connection: &mut Socket| connection.last_reply = std::time::Duration::MAX;
-    cluster
-        .network
-        .state()
-        .connections
-        .values_mut()
-        .for_each(forget);
+    for connection in cluster.network.state().connections.values_mut() {
+        connection.last_reply = std::time::Duration::MAX;
+    }
     // This allows three seconds, and the time for earlier waiters to return (F2).
     drop(
         client
@@ -108,7 +108,8 @@ async fn a_late_or_missing_reply_to_a_subscription_does_not_make_a_node_polled()
         ("SUBSCRIBE", secs(60)),
         ("HELLO", secs(60)),
     ] {
-        let (cluster, mut is_first) = (servers(1).await, true);
+        let cluster = servers(1).await;
+        let mut is_first = true;
         tap(&cluster, move |state, exchange, _| {
             if exchange.words[0] == command && std::mem::take(&mut is_first) {
                 let until = state.fleet.now() + delay;
@@ -128,7 +129,8 @@ async fn a_late_or_missing_reply_to_a_subscription_does_not_make_a_node_polled()
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_timed_out() {
-    let (cluster, hour) = (servers(1).await, secs(3600));
+    let cluster = servers(1).await;
+    let hour = secs(3600);
     let builder = FifoRedlock::builder()
         .memory(&cluster)
         .fifo_ephemeral_ttl(hour)
@@ -145,7 +147,8 @@ async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_t
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_closes_each_connection_is_dialled_less_and_less_and_seldom_logged() {
-    let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
+    let (listener, _listening) = Listener::listen();
+    let cluster = servers(1).await;
     let _client = connect(&cluster).await;
     let mut dialled = 0;
     for _ in 0..3000 {
@@ -178,14 +181,15 @@ async fn c1_a_client_leaves_no_task_and_no_connection_although_a_node_never_repl
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_node_is_logged_with_its_cause_and_counted() {
-    let ((listener, _listening), cluster) = (Listener::listen(), servers(3).await);
+    let (listener, _listening) = Listener::listen();
+    let cluster = servers(3).await;
     let metrics = Arc::new(recorder::Ledger::default());
     let recorded = recorder::Recorded(metrics.clone());
     let _recording = metrics::set_default_local_recorder(&recorded);
     let up = || {
-        [0, 1, 2].map(|it| {
+        [0, 1, 2].map(|node| {
             metrics.sum(&format!(
-                "node_connections{{node=redis://memory-{it}:6379/0}}"
+                "node_connections{{node=redis://memory-{node}:6379/0}}"
             ))
         })
     };
@@ -201,7 +205,7 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
         warnings.len() == 3
             && warnings
                 .iter()
-                .all(|it| it.get("cause").contains("refused"))
+                .all(|event| event.get("cause").contains("refused"))
     );
     let refused = client.try_lock("r", TTL).await.unwrap_err();
     let message = refused.to_string();

@@ -80,7 +80,9 @@ fn send_instead(state: &mut NetworkState, exchange: &Exchange, bytes: &[u8], clo
     let connection = state.connections.get_mut(&exchange.connection).unwrap();
     let at = std::mem::replace(&mut connection.last_reply, Duration::MAX);
     connection.replies.push_back((at, Some(bytes.to_vec())));
-    connection.replies.extend(closes.then_some((at, None)));
+    if closes {
+        connection.replies.push_back((at, None));
+    }
 }
 
 /// Whether this is a call for the lock `r`.
@@ -95,6 +97,6 @@ fn connections(cluster: &MemoryDeployment, server: usize) -> usize {
         .state()
         .connections
         .values()
-        .filter(|it| it.server == server)
+        .filter(|connection| connection.server == server)
         .count()
 }

@@ -30,14 +30,15 @@ fn reconnect(cluster: &MemoryDeployment, node: usize) {
         for connection in state
             .connections
             .values_mut()
-            .filter(|it| it.server == node)
+            .filter(|connection| connection.server == node)
         {
-            connection
-                .commands
-                .iter_mut()
-                .filter(|_| was_paused)
-                .for_each(|(at, _)| *at = Duration::MAX);
-            (connection.replies, connection.channel) = ([(Duration::ZERO, None)].into(), None);
+            if was_paused {
+                for (at, _) in &mut connection.commands {
+                    *at = Duration::MAX;
+                }
+            }
+            connection.replies = [(Duration::ZERO, None)].into();
+            connection.channel = None;
         }
     });
 }
@@ -48,8 +49,10 @@ fn carry_out(cluster: &MemoryDeployment) {
         let commands = state
             .connections
             .values_mut()
-            .flat_map(|it| &mut it.commands);
-        commands.for_each(|(at, _)| *at = Duration::ZERO);
+            .flat_map(|connection| &mut connection.commands);
+        for (at, _) in commands {
+            *at = Duration::ZERO;
+        }
     });
     cluster.network.serve(0);
 }
@@ -60,14 +63,18 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     let guard = held(&cluster).await;
     sleep(TTL / 10).await;
     // Slow down the other nodes, because the repair waits for them to confirm the lease.
-    (1..3).for_each(|node| cluster.server(node).set_latency(QUIET / 10));
+    for node in 1..3 {
+        cluster.server(node).set_latency(QUIET / 10);
+    }
     cluster.server(0).command(&["DEL", "r"]).unwrap();
     let check = guard.verify();
     assert!(tokio::time::timeout(QUIET / 20, check).await.is_err());
     cluster.server(0).pause();
     sleep(QUIET / 5).await;
     reconnect(&cluster, 0);
-    (1..3).for_each(|node| cluster.server(node).set_latency(Duration::ZERO));
+    for node in 1..3 {
+        cluster.server(node).set_latency(Duration::ZERO);
+    }
     cluster.server(2).stop();
     sleep(millis(1)).await;
     let release = tokio::spawn(guard.release());
@@ -133,10 +140,11 @@ async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
     for replaced in (5400..5800).step_by(10) {
         let cluster = MemoryDeployment::new(3);
         let connect = || FifoRedlock::builder().memory(&cluster).connect();
-        let (one, two) = (connect().await.unwrap(), connect().await.unwrap());
-        cluster
-            .servers()
-            .for_each(|node| node.set_latency(millis(400)));
+        let one = connect().await.unwrap();
+        let two = connect().await.unwrap();
+        for node in cluster.servers() {
+            node.set_latency(millis(400));
+        }
         let mut first = Box::pin(one.lock("r", ttl).into_future());
         assert!((&mut first).now_or_never().is_none());
         sleep(millis(replaced)).await;
@@ -162,14 +170,18 @@ async fn c4_a_waiter_that_is_polled_again_is_served_although_its_release_was_los
         let builder = FifoRedlock::builder().memory(&cluster);
         let redlock = builder.node_timeout(millis(node_timeout)).connect().await;
         let mut first = Box::pin(redlock.unwrap().lock("r", TTL).into_future());
-        cluster
-            .servers()
-            .for_each(|node| node.set_latency(millis(2)));
+        for node in cluster.servers() {
+            node.set_latency(millis(2));
+        }
         assert!((&mut first).now_or_never().is_none());
         sleep(millis(4990)).await;
-        cluster.servers().for_each(|node| node.pause());
+        for node in cluster.servers() {
+            node.pause();
+        }
         sleep(millis(30)).await;
-        (0..3).for_each(|node| reconnect(&cluster, node));
+        for node in 0..3 {
+            reconnect(&cluster, node);
+        }
         sleep(millis(5)).await;
         let start = Instant::now();
         drop(first.await.unwrap());
@@ -195,7 +207,8 @@ async fn split(node_timeout: u64, after: u64) -> Duration {
         let builder = builder.retry_count(20).retry_delay(millis(1));
         builder.node_timeout(millis(node_timeout)).connect()
     };
-    let (one, two) = (client().await.unwrap(), client().await.unwrap());
+    let one = client().await.unwrap();
+    let two = client().await.unwrap();
     cluster.server(1).pause();
     let first = tokio::spawn(one.lock("r", TTL).into_future());
     sleep(millis(5)).await;
@@ -203,9 +216,9 @@ async fn split(node_timeout: u64, after: u64) -> Duration {
     let second = tokio::spawn(two.lock("r", TTL).into_future());
     let first_round = node_timeout.min(3333);
     sleep(millis(first_round - 20)).await;
-    cluster
-        .servers()
-        .for_each(|node| node.set_latency(millis(20)));
+    for node in cluster.servers() {
+        node.set_latency(millis(20));
+    }
     sleep(millis(after)).await;
     cluster.server(0).pause();
     sleep(millis(15)).await;

@@ -12,7 +12,7 @@ use super::{GRACE, TTL, builder, millis, secs, servers, tap};
 use crate::{
     Builder, Credentials, FifoRedlock,
     node::hash_slot,
-    testing::{MemoryDeployment, Topology, network::Socket, resp::bulk},
+    testing::{MemoryDeployment, Topology, resp::bulk},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ async fn imitate(service: Service) -> (MemoryDeployment, Builder) {
             (words[0] == "EVALSHA").then(|| &words[3..3 + words[2].parse::<usize>().unwrap()]);
         let refusal = match (service, keys) {
             (Service::Sharded, Some(keys))
-                if keys.iter().any(|it| hash_slot(it) != hash_slot(&keys[0])) =>
+                if keys.iter().any(|key| hash_slot(key) != hash_slot(&keys[0])) =>
             {
                 "ERR CROSSSLOT Keys in request don't hash to the same slot"
             }
@@ -70,9 +70,11 @@ async fn imitate(service: Service) -> (MemoryDeployment, Builder) {
 }
 
 fn close_connections(cluster: &MemoryDeployment) {
-    cluster
-        .network
-        .change(|state| state.connections.values_mut().for_each(Socket::reset));
+    cluster.network.change(|state| {
+        for connection in state.connections.values_mut() {
+            connection.reset();
+        }
+    });
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,10 +164,8 @@ async fn waiters_poll_if_scripts_may_not_publish_and_that_is_reported_once() {
     let redlock = builder.connect().await.unwrap();
     close_connections(&cluster);
     let guard = redlock.lock("r", TTL).await.unwrap();
-    let (mut ticket, since) = (
-        redlock.lock("r", TTL).enqueue().await.unwrap(),
-        Instant::now(),
-    );
+    let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
+    let since = Instant::now();
     drop(guard);
     drop(ticket.acquire().await.unwrap());
     assert!(since.elapsed() <= millis(20), "{:?}", since.elapsed());
@@ -174,8 +174,10 @@ async fn waiters_poll_if_scripts_may_not_publish_and_that_is_reported_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_waits_for_a_password_that_is_refreshed_late() {
-    let (cluster, password) = (servers(1).await, Arc::new(Mutex::new("first")));
-    let (current, expected) = (password.clone(), Arc::new(Mutex::new("first")));
+    let cluster = servers(1).await;
+    let password = Arc::new(Mutex::new("first"));
+    let current = password.clone();
+    let expected = Arc::new(Mutex::new("first"));
     let valid = expected.clone();
     tap(&cluster, move |_, exchange, reply| {
         let is_login = exchange.words.iter().any(|word| word == "AUTH");

@@ -101,7 +101,7 @@ fn the_usual_steps_run_few_commands() {
         calls.retain(|name, _| {
             !["evalsha", "info", "client", "config"]
                 .iter()
-                .any(|it| name.starts_with(it))
+                .any(|command| name.starts_with(command))
         });
         assert!(calls.values().sum::<u64>() <= most, "{step}: {calls:?}");
     }
@@ -109,7 +109,8 @@ fn the_usual_steps_run_few_commands() {
 
 #[test]
 fn a_report_has_the_first_thousand_waiters() {
-    let (mut subject, lock) = (Subject::new(), resource_of(&id("a"), "r"));
+    let mut subject = Subject::new();
+    let lock = resource_of(&id("a"), "r");
     let report = subject.inspect(&lock);
     assert_eq!((report.owner, report.waiting), (None, 0));
     subject.play("keys =>\n enqueue a => voted\n enqueue b*1001 => 1000 ahead for 10");
@@ -124,7 +125,8 @@ fn a_report_has_the_first_thousand_waiters() {
 /// A longer reply would end the connection, and with it the calls of other requests.
 #[test]
 fn a_foreign_value_is_cut_short() {
-    let (mut subject, lock) = (Subject::new(), resource_of(&id("a"), "r"));
+    let mut subject = Subject::new();
+    let lock = resource_of(&id("a"), "r");
     subject
         .server
         .command(&["SET", "r", &"x".repeat(2 << 20), "PX", "600000"]);
@@ -140,12 +142,15 @@ fn a_foreign_value_is_cut_short() {
 
 /// The first keys that `list.lua` finds, and in how many pages.
 fn resources(subject: &mut Subject, prefix: &str) -> (Vec<String>, usize) {
-    let (mut keys, mut pages, mut next) = (BTreeSet::new(), 0, Some(0));
+    let mut keys = BTreeSet::new();
+    let mut pages = 0;
+    let mut next = Some(0);
     while let Some(cursor) = next {
         let page = codec::page(&subject.call(&Invocation::list(prefix, cursor)).1);
         let (found, cursor) = page.expect("a page");
         keys.extend(found);
-        (pages, next) = (pages + 1, cursor);
+        pages += 1;
+        next = cursor;
     }
     (keys.into_iter().collect(), pages)
 }
@@ -178,7 +183,7 @@ fn names_are_found_page_by_page_among_many_other_keys() {
     let names: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
     let commands: Vec<_> = names
         .iter()
-        .map(|it| subject.command(&format!("enqueue a name={it}")))
+        .map(|name| subject.command(&format!("enqueue a name={name}")))
         .collect();
     subject.batch(&commands);
     subject.server.command(&[

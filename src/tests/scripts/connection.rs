@@ -127,7 +127,7 @@ async fn s5_a_reply_from_another_incarnation_does_not_count_and_ends_the_session
     while cmd("PING").exec_async(&mut manager).await.is_err() {}
     let _other = Rig::open(&server.url()).up().await;
     // On a slow machine, a heartbeat may have noticed the restart already.
-    let is_unaware = rig.session().is_ok_and(|it| it.id == before.id);
+    let is_unaware = rig.session().is_ok_and(|session| session.id == before.id);
     let answer = rig.lock("r").await;
     assert!(!is_unaware || answer == Err(Cause::Broken), "{answer:?}");
     rig.back_after(before.id).await;

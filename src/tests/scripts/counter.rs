@@ -115,7 +115,8 @@ fn s2_a_counter_lasts_until_the_clock_is_a_minute_past_it() {
 #[test]
 fn s2_tokens_rise_between_clients_whose_lists_differ_by_one_node() {
     let mut subject = Subject::new();
-    let (mut last, hint) = (0, subject.micros() + HOUR);
+    let mut last = 0;
+    let hint = subject.micros() + HOUR;
     for nodes in [1, 2, 1, 2, 3, 2, 1] {
         let hint = if nodes == 1 { 0 } else { hint };
         let commands = ["enqueue a", "release a"].map(|step| Command {

@@ -90,7 +90,7 @@ fn seeds() -> Range<u64> {
     let number = |name| {
         std::env::var(name)
             .ok()
-            .map(|it| it.parse::<u64>().expect("a number"))
+            .map(|text| text.parse::<u64>().expect("a number"))
     };
     number("SEED").map_or(0..number("SEEDS").unwrap_or(30), |seed| seed..seed + 1)
 }
@@ -141,7 +141,8 @@ impl Pair {
 
     fn begin(&mut self, seed: u64) -> SeededRng {
         self.real.server.command(&["FLUSHALL"]);
-        (self.fake, self.past) = (Store::default(), vec![format!("seed {seed}")]);
+        self.fake = Store::default();
+        self.past = vec![format!("seed {seed}")];
         self.now = self.real.micros() / 1000;
         SeededRng(seed)
     }
@@ -152,7 +153,8 @@ impl Pair {
     }
 
     fn command(&mut self, words: &[&str]) {
-        let (real, fake) = (self.real.redis(words), self.fake(words));
+        let real = self.real.redis(words);
+        let fake = self.fake(words);
         let is_same = if let (Ok(real), Ok(fake)) = (&real, &fake) {
             is_alike(real, fake)
         } else {
@@ -176,13 +178,11 @@ impl Pair {
         let (now, real) = self.real.call(invocation);
         self.now = now;
         let channel = client_of("a").channel();
-        let (fake, messages) = invoke(invocation, &mut self.fake, now * 1000, |it| {
-            (it == channel).into()
+        let (fake, messages) = invoke(invocation, &mut self.fake, now * 1000, |name| {
+            (name == channel).into()
         });
-        let (real, fake) = (
-            Value::Array(real),
-            Value::Array(codec::envelope(fake).expect("answers").1),
-        );
+        let real = Value::Array(real);
+        let fake = Value::Array(codec::envelope(fake).expect("answers").1);
         assert!(
             is_alike(&real, &fake),
             "{real:?}, but {fake:?}, after {:#?}",
@@ -212,7 +212,8 @@ fn a_store_replies_to_commands_as_a_server_does() {
 
 #[test]
 fn a_store_runs_the_scripts_as_a_server_does() {
-    let (mut pair, keys) = (Pair::new(), all_keys());
+    let mut pair = Pair::new();
+    let keys = all_keys();
     for seed in seeds() {
         let (ids, keys) = match seed % 3 {
             0 => ("a|b|c|D", &keys[..4]),
@@ -225,7 +226,8 @@ fn a_store_runs_the_scripts_as_a_server_does() {
         for _ in 0..100 {
             let words = rng.words(&STEPS, ids);
             pair.past.push(words.join(" "));
-            let (id, mut minutes) = (id(words[1]), || (2 + rng.below(1000)) * MINUTE);
+            let id = id(words[1]);
+            let mut minutes = || (2 + rng.below(1000)) * MINUTE;
             let resource = resource_of(&id, "r");
             match words[0] {
                 "later" => {
@@ -247,10 +249,8 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                 }
                 _ => {
                     let command = pair.real.command(&words.join(" "));
-                    let (ttl, expiry) = (
-                        Duration::from_millis(minutes()),
-                        command.expiry.plus(Duration::from_millis(minutes())),
-                    );
+                    let ttl = Duration::from_millis(minutes());
+                    let expiry = command.expiry.plus(Duration::from_millis(minutes()));
                     let ttl = if words[0] == "release" && rng.below(4) > 0 {
                         command.ttl
                     } else {
@@ -272,7 +272,9 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                     ));
                 }
             }
-            keys.iter().for_each(|key| pair.compare(key));
+            for key in keys {
+                pair.compare(key);
+            }
         }
     }
 }
@@ -292,8 +294,10 @@ fn without_fast_path(call: &[String]) -> Vec<String> {
 fn the_fast_path_gives_the_same_replies_pushes_and_keys_as_the_general_one() {
     let mut subject = Subject::new();
     for seed in seeds() {
-        let (mut rng, mut stores) = (SeededRng(seed), [Store::default(), Store::default()]);
-        let (mut micros, nodes) = (subject.micros(), 1 + seed as usize % 3);
+        let mut rng = SeededRng(seed);
+        let mut stores = [Store::default(), Store::default()];
+        let mut micros = subject.micros();
+        let nodes = 1 + seed as usize % 3;
         for _ in 0..100 {
             let command = |_| {
                 let steps = [

@@ -227,7 +227,8 @@ fn f3_waiters_that_no_longer_listen_lose_their_turn() {
 #[test]
 fn f3_a_pattern_subscriber_is_not_a_listener() {
     let mut subject = Subject::new();
-    let mut monitor = redis::Client::open(subject.server.url()).and_then(|it| it.get_connection());
+    let mut monitor =
+        redis::Client::open(subject.server.url()).and_then(|client| client.get_connection());
     redis::cmd("PSUBSCRIBE")
         .arg("*")
         .exec(monitor.as_mut().expect("up"))

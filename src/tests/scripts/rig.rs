@@ -52,8 +52,10 @@ impl Rig {
         settings: Settings,
         known: Arc<KnownServers>,
     ) -> Self {
-        let ((inbox, _), clock) = (Inbox::new(), Clock::Boot);
-        let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
+        let (inbox, _) = Inbox::new();
+        let clock = Clock::Boot;
+        let channel = client_of("a").channel().into();
+        let label = "redlock-fifo:test".into();
         let context = Context {
             index,
             node: "test".into(),
@@ -109,10 +111,15 @@ impl Rig {
         name: &str,
         timeout: Duration,
     ) -> impl Future<Output = Result<Vec<redis::Value>, Cause>> + use<> {
-        let (id, now, session) = (id(request), self.context.clock.now(), self.session().ok());
+        let id = id(request);
+        let now = self.context.clock.now();
+        let session = self.session().ok();
         let millis = session.map_or(0, |session| session.clock.at(now, 0.0) / 1000);
-        let (resource, ttl, expiry) = (resource_of(&id, name), id.period(), (millis + 600_000) | 1);
-        let (ticket, since) = (None, None);
+        let resource = resource_of(&id, name);
+        let ttl = id.period();
+        let expiry = (millis + 600_000) | 1;
+        let ticket = None;
+        let since = None;
         let command = Command {
             op,
             resource,

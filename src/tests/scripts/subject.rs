@@ -61,9 +61,9 @@ impl Subject {
         let server = Server::start();
         let client = Client::open(server.url()).expect("a url");
         let [mut connection, mut listener] = [(); 2].map(|()| client.get_connection().expect("up"));
-        Script::ALL
-            .iter()
-            .for_each(|script| script.load().exec(&mut connection).expect("loaded"));
+        for script in &Script::ALL {
+            script.load().exec(&mut connection).expect("loaded");
+        }
         cmd("SUBSCRIBE")
             .arg(client_of("a").channel())
             .exec(&mut listener)
@@ -138,7 +138,8 @@ impl Subject {
             other => panic!("{other} is no command"),
         };
         let option = |name| words.iter().find_map(|word| word.strip_prefix(name));
-        let (id, now) = (id(words[1]), self.micros() / 1000);
+        let id = id(words[1]);
+        let now = self.micros() / 1000;
         let place = option("place=").map_or(PLACE * MINUTE, millis);
         Command {
             op,
@@ -184,12 +185,16 @@ impl Subject {
             ["state"] => return self.state(),
             ["keys"] => {
                 let keys = self.server.keys();
-                let mut keys: Vec<_> = keys.iter().filter_map(|it| it.rsplit(':').next()).collect();
+                let mut keys: Vec<_> = keys
+                    .iter()
+                    .filter_map(|key| key.rsplit(':').next())
+                    .collect();
                 keys.sort_unstable();
                 return keys.join(" ");
             }
             ["revoke", name, ref options @ ..] => {
-                let (id, at_once) = (id(name), options == ["at_once"]);
+                let id = id(name);
+                let at_once = options == ["at_once"];
                 self.call(&Invocation::revoke(
                     &resource_of(&id, "r"),
                     id.text(),
@@ -204,7 +209,7 @@ impl Subject {
         let (prompts, votes): (Vec<_>, _) = self
             .pushes()
             .into_iter()
-            .partition(|it| it.expiry.is_none());
+            .partition(|push| push.expiry.is_none());
         for (word, pushes) in [("push", votes), ("prompt", prompts)] {
             if !pushes.is_empty() {
                 let names = pushes.iter().map(|push| name_of(push.request));
@@ -310,7 +315,7 @@ pub(super) fn resource_of(id: &HolderId, name: &str) -> Arc<Resource> {
 pub(super) fn all_keys() -> Vec<String> {
     ["a", "a:1/1"]
         .iter()
-        .flat_map(|it| resource_of(&id(it), "r").keys().map(str::to_owned))
+        .flat_map(|name| resource_of(&id(name), "r").keys().map(str::to_owned))
         .collect()
 }
 
@@ -337,7 +342,7 @@ pub(super) fn age(millis: u64, redis: &mut dyn FnMut(&[&str]) -> Result<Value, S
             let totals: String = from_redis_value(redis(&["GET", key])).expect("totals");
             let totals: Vec<i64> = totals
                 .split(' ')
-                .map(|it| it.parse().expect("a number"))
+                .map(|word| word.parse().expect("a number"))
                 .collect();
             let [lapsed, ends] = [2, 3].map(|i| (totals[i] - millis).max(0));
             redis(&[

@@ -55,7 +55,8 @@ struct Group {
 impl Group {
     /// A group whose first term is `a1`, with these members.
     fn with(members: &[&str]) -> Self {
-        let (mut real, mut fake) = (Subject::new(), Store::default());
+        let mut real = Subject::new();
+        let mut fake = Store::default();
         let record = run(&mut real, &mut fake, &join("a", "1")).expect("a term");
         let mut group = Self { real, fake, record };
         for member in members {
@@ -284,7 +285,7 @@ fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
 fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() {
     let mut group = Group::with(&["x"]);
     assert_eq!(
-        ["y", "z"].map(|it| group.register(it)),
+        ["y", "z"].map(|member| group.register(member)),
         [Some(MemberEntry::Registered); 2]
     );
     assert_eq!(group.record.steady_attachments.as_deref(), Some("1/1/0"));
@@ -293,7 +294,7 @@ fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() 
 
     group.run(group.refresh("x").with("vouched", 2));
     assert_eq!(
-        ["y", "z"].map(|it| group.register(it)),
+        ["y", "z"].map(|member| group.register(member)),
         [Some(MemberEntry::Admitted), Some(MemberEntry::Registered)]
     );
     for member in ["id:x", "id:y"] {
@@ -386,7 +387,8 @@ fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
 
 #[test]
 fn a_record_of_another_version_is_refused_and_left_as_it_is() {
-    let (mut group, [key, ..]) = (Group::with(&["x"]), term_keys(""));
+    let mut group = Group::with(&["x"]);
+    let [key, ..] = term_keys("");
     group
         .real
         .redis(&["SET", &key, "3 in a new format"])
