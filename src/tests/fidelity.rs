@@ -50,6 +50,7 @@ fn summarize(infos: &[String], ids: &mut Vec<String>) -> Vec<String> {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect()
     };
+
     let infos: Vec<_> = infos.iter().map(fields).collect();
     let offset =
         |info: &BTreeMap<String, String>| info["master_repl_offset"].parse::<u64>().unwrap();
@@ -89,6 +90,7 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
     let planned = [Write(0), Follow(1, 0), Write(0), HandOver(0, 1)];
     let lossless = [Write(1), Promote(0), Follow(1, 0)];
     let lossy = [Stall(1), Write(0), Promote(1), Follow(0, 1)];
+
     for step in [&planned[..], &lossless, &lossy].concat() {
         match step {
             Follow(replica, primary) => {
@@ -138,6 +140,7 @@ async fn sentinels_reply_as_real_ones_do() {
     let real = Group::start(1).await;
     let network = Network::new();
     let mut fake = Deployment::start(&mut network.state(), Topology::Sentinel, 1);
+
     real.discover().await;
     let answers = |command: &str| {
         let words = Vec::from_iter(command.split(' '));
@@ -146,6 +149,7 @@ async fn sentinels_reply_as_real_ones_do() {
             ask(&network, 2, command).ok(),
         ]
     };
+
     let field = |name: &str| {
         let fields = |reply: Option<Value>| {
             from_redis_value::<BTreeMap<String, String>>(reply.unwrap()).unwrap()
@@ -177,6 +181,7 @@ async fn sentinels_reply_as_real_ones_do() {
     })
     .await;
     assert_eq!(field("config-epoch"), ["1"; 2]);
+
     let named = answers(&format!("SENTINEL get-master-addr-by-name {SERVICE}"));
     let named = named.map(|reply| {
         from_redis_value::<[String; 2]>(reply.unwrap())
@@ -194,6 +199,7 @@ async fn members_of_a_cluster_redirect_as_real_ones_do() {
     let real = Cluster::start(3).await;
     let network = Network::new();
     let mut fake = Deployment::start(&mut network.state(), Topology::Cluster, 1);
+
     // Use the fake's order: the primaries, then their replicas.
     let members = real
         .shards
@@ -201,6 +207,7 @@ async fn members_of_a_cluster_redirect_as_real_ones_do() {
         .map(|shard| &shard.primary)
         .chain(real.shards.iter().map(|shard| &shard.replica));
     let members: Vec<&Server> = members.collect();
+
     let agree = async |what| {
         let is_same = |(index, member): (usize, &&Server)| {
             let real = member
@@ -212,10 +219,12 @@ async fn members_of_a_cluster_redirect_as_real_ones_do() {
         };
         until(what, || members.iter().enumerate().all(is_same)).await;
     };
+
     assert_eq!(
         members[0].number(&["CLUSTER", "KEYSLOT", "b"]),
         hash_slot("b") as i64
     );
+
     let ranges = |reply: Value| {
         let bounds = |range: &Value| format!("{:?}", &range.as_sequence().unwrap()[..2]);
         std::collections::BTreeSet::from_iter(reply.as_sequence().unwrap().iter().map(bounds))

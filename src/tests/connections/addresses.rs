@@ -94,6 +94,7 @@ async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: b
         .unwrap();
     cluster.network.state().link(0, 0).blocks_replies = cut_off_for > 0;
     sleep(secs(cut_off_for)).await;
+
     let holder = builder(&cluster, 1, &["memory-0", "memory-1", "nowhere"])
         .connect()
         .await
@@ -137,6 +138,7 @@ async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_t
     point(&cluster, "redis", 1);
     cluster.server(0).stop();
     sleep(secs(1)).await;
+
     for name in ["export", "report", "invoice"] {
         let refused = client.try_lock(name, TTL).await.unwrap_err();
         assert!(
@@ -155,6 +157,7 @@ async fn s5_a_partition_that_is_opened_after_a_restart_waits_for_the_grace() {
         .await
         .unwrap();
     cluster.server(0).restart();
+
     for name in ["export", "report", "invoice"] {
         let refused = client.try_lock(name, TTL).await.unwrap_err();
         assert!(
@@ -195,6 +198,7 @@ async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid
         refused.to_string().contains("started recently"),
         "{refused}"
     );
+
     let warning = listener
         .told()
         .into_iter()

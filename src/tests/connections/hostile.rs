@@ -66,6 +66,7 @@ fn misbehaviours() -> Vec<(Vec<u8>, bool)> {
     let cut_short = [Vec::new(), half_a_vote]
         .into_iter()
         .flat_map(|reply| [(reply.clone(), false), (reply, true)]);
+
     replies
         .map(|bytes| (bytes, false))
         .chain(cut_short)
@@ -105,6 +106,7 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
         let guard = client.lock("r", TTL).await.expect(&name);
         let token = guard.fencing_token();
         let mut ticket = client.lock("r", TTL).enqueue().await.expect(&name);
+
         guard.release().await.expect(&name);
         assert!(
             ticket.acquire().await.expect(&name).fencing_token() > token,
@@ -125,6 +127,7 @@ async fn s1_two_hostile_nodes_of_three_never_grant_the_lock() {
         let name = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
         let (cluster, client) = beside(2, bytes, closes).await;
         assert!(client.try_lock("r", TTL).await.is_err(), "{name:?}");
+
         let refused = client
             .lock("r", TTL)
             .wait_timeout(secs(2))
@@ -159,6 +162,7 @@ async fn a_hung_node_does_not_pile_up_requests() {
         }
     });
     timeout(secs(4), join_all(cycles)).await.unwrap();
+
     let state = cluster.network.state();
     let queued = state
         .connections
@@ -194,12 +198,14 @@ async fn a_non_redis_or_old_server_is_refused_without_showing_the_password() {
             .await
             .contains("not a Redis server")
     );
+
     let old = refusal(|words| match &*words[0] {
         "AUTH" => Ok(Okay),
         "INFO" => Ok(crate::testing::resp::bulk("redis_version:5.0.0")),
         _ => Err("ERR unknown command".to_owned()),
     });
     assert!(old.await.contains("too old: 5.0.0"));
+
     let echoed = refusal(|words| Err(format!("{0} {0}", words.concat()))).await;
     assert!(!echoed.contains("hunter2"), "{echoed}");
 

@@ -27,6 +27,7 @@ async fn an_idle_client_sends_about_ten_commands_a_minute() {
         _ = counted.fetch_add(1, Ordering::Relaxed)
     });
     sleep(secs(600)).await;
+
     assert!(
         (90..=110).contains(&commands.load(Ordering::Relaxed)),
         "{commands:?}"
@@ -39,6 +40,7 @@ async fn a_long_outage_causes_about_one_connection_a_second() {
     let _redlock = connect(&cluster).await;
     let connections = Arc::new(AtomicUsize::new(0));
     let counted = connections.clone();
+
     tap(&cluster, move |state, exchange, _| {
         counted.fetch_add(1, Ordering::Relaxed);
         state

@@ -32,6 +32,7 @@ async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
     }
     let release = tokio::spawn(guard.release());
     sleep(millis(1)).await;
+
     reset_all(&cluster);
     for node in 0..2 {
         cluster
@@ -62,6 +63,7 @@ async fn l1_a_client_replaces_connections_that_a_firewall_has_forgotten() {
     for connection in cluster.network.state().connections.values_mut() {
         connection.last_reply = std::time::Duration::MAX;
     }
+
     // This allows three seconds, and the time for earlier waiters to return (F2).
     drop(
         client
@@ -120,6 +122,7 @@ async fn a_late_or_missing_reply_to_a_subscription_does_not_make_a_node_polled()
                     .last_reply = until;
             }
         });
+
         assert!(
             !connect(&cluster).await.health().nodes()[0].is_polled(),
             "{command}, {delay:?}"
@@ -139,6 +142,7 @@ async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_t
     let guard = client.lock("r", hour).await.unwrap();
     let mut next = client.lock("r", hour).enqueue().await.unwrap();
     let _later = client.lock("r", hour).enqueue().await.unwrap();
+
     cluster.server(0).pause();
     guard.release().await.unwrap_err();
     cluster.server(0).resume();
@@ -193,9 +197,11 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
             ))
         })
     };
+
     cluster.server(2).stop();
     let client = connect(&cluster).await;
     assert_eq!(up(), [1.0, 1.0, 0.0]);
+
     cluster.server(0).stop();
     cluster.server(1).stop();
     sleep(secs(2)).await;
@@ -207,6 +213,7 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
                 .iter()
                 .all(|event| event.get("cause").contains("refused"))
     );
+
     let refused = client.try_lock("r", TTL).await.unwrap_err();
     let message = refused.to_string();
     assert_eq!(message.matches("redis://memory-").count(), 3, "{message}");

@@ -27,6 +27,7 @@ fn reconnect(cluster: &MemoryDeployment, node: usize) {
         let server = &mut state.fleet.servers[node];
         let was_paused =
             std::mem::replace(&mut server.condition, Condition::Running) == Condition::Paused;
+
         for connection in state
             .connections
             .values_mut()
@@ -62,6 +63,7 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     let cluster = MemoryDeployment::new(3);
     let guard = held(&cluster).await;
     sleep(TTL / 10).await;
+
     // Slow down the other nodes, because the repair waits for them to confirm the lease.
     for node in 1..3 {
         cluster.server(node).set_latency(QUIET / 10);
@@ -69,6 +71,7 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     cluster.server(0).command(&["DEL", "r"]).unwrap();
     let check = guard.verify();
     assert!(tokio::time::timeout(QUIET / 20, check).await.is_err());
+
     cluster.server(0).pause();
     sleep(QUIET / 5).await;
     reconnect(&cluster, 0);
@@ -80,11 +83,13 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     let release = tokio::spawn(guard.release());
     sleep(QUIET / 5).await;
     assert!(!release.is_finished(), "the repair is still under way");
+
     carry_out(&cluster);
     assert!(
         cluster.server(0).command(&["GET", "r"]).unwrap().is_some(),
         "it was a repair"
     );
+
     release.await.unwrap().unwrap();
     assert_eq!(cluster.server(0).command(&["GET", "r"]).unwrap(), None);
 }
@@ -95,6 +100,7 @@ async fn c3_a_node_that_may_yet_give_the_vote_has_not_confirmed() {
     let redlock = super::connect(&cluster).await;
     cluster.server(0).pause();
     let guard = redlock.lock("r", TTL).await.unwrap();
+
     // The first enqueue is still in flight on the old connection.
     reconnect(&cluster, 0);
     cluster.server(2).stop();
@@ -102,9 +108,11 @@ async fn c3_a_node_that_may_yet_give_the_vote_has_not_confirmed() {
     let release = tokio::spawn(guard.release());
     sleep(QUIET / 4).await;
     assert_eq!(cluster.server(0).command(&["GET", "r"]).unwrap(), None);
+
     // The stray enqueue runs now that the lock is free on that node.
     carry_out(&cluster);
     assert!(cluster.server(0).command(&["GET", "r"]).unwrap().is_some());
+
     release.await.unwrap().unwrap();
     assert_eq!(cluster.server(0).command(&["GET", "r"]).unwrap(), None);
 }
@@ -118,6 +126,7 @@ async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
         .await
         .unwrap();
     let guard = redlock.lock("r", 360 * TTL).await.unwrap();
+
     sleep(millis(100)).await;
     let away = cluster.server(2);
     away.stop();
@@ -142,11 +151,13 @@ async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
         let connect = || FifoRedlock::builder().memory(&cluster).connect();
         let one = connect().await.unwrap();
         let two = connect().await.unwrap();
+
         for node in cluster.servers() {
             node.set_latency(millis(400));
         }
         let mut first = Box::pin(one.lock("r", ttl).into_future());
         assert!((&mut first).now_or_never().is_none());
+
         sleep(millis(replaced)).await;
         for node in 0..3 {
             reconnect(&cluster, node);
@@ -170,10 +181,12 @@ async fn c4_a_waiter_that_is_polled_again_is_served_although_its_release_was_los
         let builder = FifoRedlock::builder().memory(&cluster);
         let redlock = builder.node_timeout(millis(node_timeout)).connect().await;
         let mut first = Box::pin(redlock.unwrap().lock("r", TTL).into_future());
+
         for node in cluster.servers() {
             node.set_latency(millis(2));
         }
         assert!((&mut first).now_or_never().is_none());
+
         sleep(millis(4990)).await;
         for node in cluster.servers() {
             node.pause();
@@ -186,6 +199,7 @@ async fn c4_a_waiter_that_is_polled_again_is_served_although_its_release_was_los
         let start = Instant::now();
         drop(first.await.unwrap());
         let took = start.elapsed();
+
         // The lost release may run until its deadline (R1).
         assert!(
             took < millis(node_timeout.min(3333) + 50),
@@ -207,15 +221,18 @@ async fn split(node_timeout: u64, after: u64) -> Duration {
         let builder = builder.retry_count(20).retry_delay(millis(1));
         builder.node_timeout(millis(node_timeout)).connect()
     };
+
     let one = client().await.unwrap();
     let two = client().await.unwrap();
     cluster.server(1).pause();
     let first = tokio::spawn(one.lock("r", TTL).into_future());
     sleep(millis(5)).await;
+
     reconnect(&cluster, 1);
     let second = tokio::spawn(two.lock("r", TTL).into_future());
     let first_round = node_timeout.min(3333);
     sleep(millis(first_round - 20)).await;
+
     for node in cluster.servers() {
         node.set_latency(millis(20));
     }
@@ -255,6 +272,7 @@ async fn l4_a_hung_node_does_not_delay_leave_or_release() {
     let guard = redlock.lock("r", TTL).await.unwrap();
     let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     sleep(millis(1000)).await;
+
     cluster.server(2).pause();
     let start = Instant::now();
     guard.release().await.unwrap();
@@ -276,6 +294,7 @@ async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
             sleep(Duration::from_secs(100)).await;
             let builder = crate::FifoRedlock::builder().memory(&cluster);
             let redlock = builder.connect().await.unwrap();
+
             // Node 0 is unreachable for a while, but keeps its data.
             cluster.server(0).stop();
             let guard = redlock.lock("r", ttl).await.unwrap();
@@ -283,6 +302,7 @@ async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
             guard.release().await.unwrap();
             reconnect(&cluster, 0);
             sleep(Duration::from_secs(idle)).await;
+
             cluster.server(1).stop();
             let guard = redlock.lock("r", ttl).await.unwrap();
             assert!(

@@ -179,6 +179,7 @@ async fn a_request_waits_for_a_password_that_is_refreshed_late() {
     let current = password.clone();
     let expected = Arc::new(Mutex::new("first"));
     let valid = expected.clone();
+
     tap(&cluster, move |_, exchange, reply| {
         let is_login = exchange.words.iter().any(|word| word == "AUTH");
         if is_login && exchange.words.last().unwrap() != *valid.lock().unwrap() {
@@ -189,6 +190,7 @@ async fn a_request_waits_for_a_password_that_is_refreshed_late() {
         assert_eq!(node, "redis://memory-0:6379/0");
         Credentials::new("user", *current.lock().unwrap())
     };
+
     let redlock = FifoRedlock::builder()
         .memory(&cluster)
         .credentials(login)
@@ -219,6 +221,7 @@ async fn a_try_reconnects_first_if_its_connection_has_just_closed() {
         .await
         .unwrap();
     cluster.server(0).set_latency(millis(10));
+
     for delay in 0..5 {
         sleep(GRACE).await;
         close_connections(&cluster);

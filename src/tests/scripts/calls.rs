@@ -24,6 +24,7 @@ fn s4_a_call_does_nothing_after_its_deadline() {
         "confirm a ttl=60",
     ];
     let commands = steps.map(|step| subject.command(step));
+
     let past = subject.micros() / 1000 - 1;
     assert_eq!(
         subject.call(&Invocation::batch(&commands, past, 3, "")).1,
@@ -46,6 +47,7 @@ fn a_batch_mixes_commands_and_one_that_fails_spares_the_rest() {
     let commands = steps.map(|step| subject.command(step));
     let replies = codec::replies(&subject.batch(&commands));
     assert!(matches!(replies[0], Ok(Reply::Voted { .. })));
+
     let error = || Err(Cause::NotALock);
     assert_eq!(
         replies[1..],
@@ -95,6 +97,7 @@ fn the_usual_steps_run_few_commands() {
             hint: 1 << 52,
             ..subject.command(step)
         };
+
         subject.server.command(&["CONFIG", "RESETSTAT"]);
         subject.run(command);
         let mut calls = subject.server.commandstats();
@@ -133,6 +136,7 @@ fn a_foreign_value_is_cut_short() {
     subject.play(&format!("try a => refused for 10 [{}]", "x".repeat(64)));
     let vote = subject.inspect(&lock).owner.expect("held");
     assert!(vote.id == "x".repeat(1024) && vote.remaining > Duration::from_secs(500));
+
     subject.server.command(&["PERSIST", "r"]);
     assert_eq!(
         codec::report(&subject.call(&Invocation::inspect(&lock)).1),
@@ -170,6 +174,7 @@ fn names_with_a_holder_or_a_waiter_are_found() {
         enqueue a name=wanted       => 0 ahead for 10
         redis DEL wanted",
     );
+
     let semaphore = Resource::semaphore("", "{app:}x").expect("a name");
     let all = ["app:[x]?", "app:{tag}ä", "wanted", semaphore.keys()[0]];
     for (prefix, count) in [("", 4), ("app:", 2), ("app:[", 1), ("*", 0)] {
@@ -185,6 +190,7 @@ fn names_are_found_page_by_page_among_many_other_keys() {
         .iter()
         .map(|name| subject.command(&format!("enqueue a name={name}")))
         .collect();
+
     subject.batch(&commands);
     subject.server.command(&[
         "EVAL",

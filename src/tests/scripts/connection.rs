@@ -44,6 +44,7 @@ async fn s4_calls_that_time_out_do_nothing_later_and_short_ones_do_not_end_the_c
     }
     tokio::time::sleep(Duration::from_millis(5)).await;
     server.resume();
+
     // A connection preserves order, so the late calls have run when this reply arrives.
     assert!(matches!(
         rig.run(Op::Confirm, "a", "held").await,
@@ -69,6 +70,7 @@ async fn s5_a_restart_breaks_the_open_call_and_is_a_new_incarnation() {
     server.pause();
     let (call, ()) = future::join(rig.lock("r"), async { server.kill() }).await;
     assert_eq!(call, Err(Cause::Broken));
+
     until(|| rig.session() == Err(Cause::ConnectionRefused)).await;
     server.restart();
     rig.back_after(before.id).await;
@@ -123,13 +125,16 @@ async fn s5_a_reply_from_another_incarnation_does_not_count_and_ends_the_session
     let (rig, mut manager) = supplied(&server).await;
     let before = rig.session().expect("up");
     server.restart();
+
     // The user's own commands make the manager reconnect, and another client loads the scripts.
     while cmd("PING").exec_async(&mut manager).await.is_err() {}
     let _other = Rig::open(&server.url()).up().await;
+
     // On a slow machine, a heartbeat may have noticed the restart already.
     let is_unaware = rig.session().is_ok_and(|session| session.id == before.id);
     let answer = rig.lock("r").await;
     assert!(!is_unaware || answer == Err(Cause::Broken), "{answer:?}");
+
     rig.back_after(before.id).await;
     assert_ne!(
         rig.session().expect("up").incarnation.id,

@@ -20,6 +20,7 @@ fn counter_after(subject: &mut Subject, step: &str, floor: u64, hint: u64) -> u6
     };
     let key = command.resource.keys()[3].to_owned();
     let reply = subject.run(command);
+
     let stored = subject
         .server
         .text(&["GET", &key])
@@ -36,6 +37,7 @@ fn counter_after(subject: &mut Subject, step: &str, floor: u64, hint: u64) -> u6
 fn s2_every_ticket_and_every_vote_counts_once() {
     let mut subject = Subject::new();
     let hint = subject.micros() + HOUR;
+
     for (step, count) in [
         ("enqueue a", 0),
         ("enqueue a", 0),
@@ -65,6 +67,7 @@ fn s2_every_ticket_and_every_vote_counts_once() {
 fn s2_f1_a_command_raises_the_counter_to_its_floor() {
     let mut subject = Subject::new();
     let mut floor = subject.micros();
+
     for step in [
         "enqueue a #1",
         "enqueue a #1",
@@ -117,6 +120,7 @@ fn s2_tokens_rise_between_clients_whose_lists_differ_by_one_node() {
     let mut subject = Subject::new();
     let mut last = 0;
     let hint = subject.micros() + HOUR;
+
     for nodes in [1, 2, 1, 2, 3, 2, 1] {
         let hint = if nodes == 1 { 0 } else { hint };
         let commands = ["enqueue a", "release a"].map(|step| Command {
@@ -143,6 +147,7 @@ fn s2_tokens_rise_between_clients_whose_lists_differ_by_one_node() {
 fn s2_with_two_nodes_a_floor_reaches_the_own_counter_although_the_shared_one_is_there_already() {
     let mut subject = Subject::new();
     let floor = subject.micros() + HOUR;
+
     for (step, floor) in [
         ("enqueue a", 0),
         ("enqueue b name=s #1", floor),
@@ -154,6 +159,7 @@ fn s2_with_two_nodes_a_floor_reaches_the_own_counter_although_the_shared_one_is_
         };
         subject.call(&Invocation::batch(&[command], 1 << 50, 2, ""));
     }
+
     let own: u64 = subject
         .server
         .text(&["GET", KEY])

@@ -80,6 +80,7 @@ impl SeededRng {
             "RANK" => "0|0|1|63|-1|-2|-9",
             word => word,
         });
+
         words
             .map(|word| self.pick(&word.split('|').collect::<Vec<_>>()))
             .collect()
@@ -102,6 +103,7 @@ fn is_alike(one: &Value, other: &Value) -> bool {
         let number = str::from_utf8(text).ok()?.parse::<u64>().ok();
         number.filter(|number| number.checked_ilog10() == Some(12))
     };
+
     match (one, other) {
         // The expiry of a revocation mark derives from a duration.
         (Value::BulkString(one), Value::BulkString(other)) if one != other => expiry(one)
@@ -182,12 +184,14 @@ impl Pair {
             (name == channel).into()
         });
         let real = Value::Array(real);
+
         let fake = Value::Array(codec::envelope(fake).expect("answers").1);
         assert!(
             is_alike(&real, &fake),
             "{real:?}, but {fake:?}, after {:#?}",
             self.past
         );
+
         let heard = messages.iter().filter(|message| message.channel == channel);
         let pushes: Vec<_> = heard
             .filter_map(|message| codec::push(&message.payload))
@@ -214,6 +218,7 @@ fn a_store_replies_to_commands_as_a_server_does() {
 fn a_store_runs_the_scripts_as_a_server_does() {
     let mut pair = Pair::new();
     let keys = all_keys();
+
     for seed in seeds() {
         let (ids, keys) = match seed % 3 {
             0 => ("a|b|c|D", &keys[..4]),
@@ -221,8 +226,10 @@ fn a_store_runs_the_scripts_as_a_server_does() {
             _ => ("a:1/3|b:2/3|c:1/3|d:1/2|E:1/3", &keys[4..]),
         };
         let mut rng = pair.begin(seed);
+
         // With a hint of a month ahead, the microseconds of the clock never reach the counter.
         let hint = (pair.now + 50_000 * MINUTE) * 1000;
+
         for _ in 0..100 {
             let words = rng.words(&STEPS, ids);
             pair.past.push(words.join(" "));
@@ -264,6 +271,7 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                         hint,
                         ..command
                     };
+
                     pair.script(&Invocation::batch(
                         &[command],
                         1 << 50,
@@ -298,6 +306,7 @@ fn the_fast_path_gives_the_same_replies_pushes_and_keys_as_the_general_one() {
         let mut stores = [Store::default(), Store::default()];
         let mut micros = subject.micros();
         let nodes = 1 + seed as usize % 3;
+
         for _ in 0..100 {
             let command = |_| {
                 let steps = [
@@ -309,11 +318,13 @@ fn the_fast_path_gives_the_same_replies_pushes_and_keys_as_the_general_one() {
                 let step = rng.words(&steps, "a|b|C|d:shared").join(" ");
                 let command =
                     subject.command(&format!("{step} name={}", rng.pick(&["r", "s", "t"])));
+
                 Command {
                     hint: (micros + 500_000) * rng.below(2),
                     ..command
                 }
             };
+
             let commands = Vec::from_iter((0..1 + seed % 5).map(command));
             let fast = crate::tests::words(&Invocation::batch(&commands, 1 << 50, nodes, ""));
             let [fast, general] =

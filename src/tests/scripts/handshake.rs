@@ -35,6 +35,7 @@ fn with_user(rules: &str) -> (Server, String) {
         "on",
         ">hunter2",
     ];
+
     command.extend(rules.split_whitespace());
     server.command(&command);
     let url = format!("{}?user=ann&pass=hunter2", server.url());
@@ -65,6 +66,7 @@ async fn a_connection_reports_its_incarnation_its_start_and_its_clock() {
     let rig = Rig::open(&server.url()).up().await;
     let session = rig.session().expect("up");
     assert!(session.pushes && session.incarnation.id.is_some());
+
     // The server has just started, and may seem older only by a small margin.
     assert!(session.incarnation.latest_start.since(before) < Duration::from_secs(20));
     assert!(before.since(session.incarnation.latest_start) < Duration::from_secs(3));
@@ -121,6 +123,7 @@ async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
     let (_one, no_channel) = with_user("~* resetchannels &x +@all");
     let (_two, no_subscribe) = with_user("~* &* +@all -subscribe");
     let (_three, no_publish) = with_user("~* &* +@all -publish");
+
     for url in proxies
         .iter()
         .map(Proxy::url)
@@ -153,6 +156,7 @@ async fn an_unsupported_command_is_named() {
 async fn a_password_is_asked_for_and_checked() {
     let server = Server::start_with(&["--requirepass", "hunter2"]);
     let login = |rest: &str| format!("{}{rest}", server.url());
+
     for rest in [
         "",
         "?pass=hunter3",
@@ -166,6 +170,7 @@ async fn a_password_is_asked_for_and_checked() {
             "{rest}"
         );
     }
+
     for rest in ["?pass=hunter2", "?pass=hunter2&protocol=2"] {
         Rig::open(&login(rest)).up().await;
     }
@@ -227,6 +232,7 @@ async fn one_server_behind_two_addresses_is_one_node() {
             Arc::clone(&known),
         )
     };
+
     let first = open(0, server.url()).up().await;
     let second = open(1, server.socket_url());
     let same = format!(
@@ -237,6 +243,7 @@ async fn one_server_behind_two_addresses_is_one_node() {
         second.greeted().await,
         Err(WrongServer::Unsupported(same).into())
     );
+
     // A restarted server does not count as a second server.
     server.restart();
     first.back_after(1).await;
@@ -251,6 +258,7 @@ async fn an_abandoned_connection_is_reset_and_leaves_no_task() {
         let url = format!("redis://{}", listener.local_addr().expect("an address"));
         let rig = Rig::open_with(&url, impatient());
         let (mut stream, _) = listener.accept().await.expect("a connection");
+
         stream.write_all(login.as_bytes()).await.expect("written");
         let mut sent = Vec::new();
         let end = stream.read_to_end(&mut sent).await.expect_err("reset");
@@ -259,6 +267,7 @@ async fn an_abandoned_connection_is_reset_and_leaves_no_task() {
             String::from_utf8_lossy(&sent).contains("SCRIPT"),
             !login.is_empty()
         );
+
         drop(rig);
         until(|| Handle::current().metrics().num_alive_tasks() == 0).await;
     }

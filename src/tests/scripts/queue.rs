@@ -172,6 +172,7 @@ fn l2_a_push_carries_the_last_expiry_and_the_counter() {
     subject.run(keep_alive.clone());
     let release = subject.command("release a");
     subject.run(release);
+
     let Reply::Voted { counter, .. } = subject.run(keep_alive.clone()) else {
         panic!("no vote")
     };
@@ -229,6 +230,7 @@ fn f3_a_pattern_subscriber_is_not_a_listener() {
     let mut subject = Subject::new();
     let mut monitor =
         redis::Client::open(subject.server.url()).and_then(|client| client.get_connection());
+
     redis::cmd("PSUBSCRIBE")
         .arg("*")
         .exec(monitor.as_mut().expect("up"))

@@ -68,6 +68,7 @@ impl Rig {
             tls: Default::default(),
             transport: None,
         };
+
         Self {
             node: Node::open(source, context.clone(), known, clock.now()),
             context,
@@ -133,6 +134,7 @@ impl Rig {
             timeout,
         };
         let batch = Invocation::batch(&[command], millis + as_millis(timeout), 3, "");
+
         self.node.call(
             session.map_or(0, |session| session.id),
             batch,

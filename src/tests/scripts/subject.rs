@@ -61,6 +61,7 @@ impl Subject {
         let server = Server::start();
         let client = Client::open(server.url()).expect("a url");
         let [mut connection, mut listener] = [(); 2].map(|()| client.get_connection().expect("up"));
+
         for script in &Script::ALL {
             script.load().exec(&mut connection).expect("loaded");
         }
@@ -141,6 +142,7 @@ impl Subject {
         let id = id(words[1]);
         let now = self.micros() / 1000;
         let place = option("place=").map_or(PLACE * MINUTE, millis);
+
         Command {
             op,
             resource: resource_of(&id, option("name=").unwrap_or("r")),
@@ -210,6 +212,7 @@ impl Subject {
             .pushes()
             .into_iter()
             .partition(|push| push.expiry.is_none());
+
         for (word, pushes) in [("push", votes), ("prompt", prompts)] {
             if !pushes.is_empty() {
                 let names = pushes.iter().map(|push| name_of(push.request));
@@ -229,6 +232,7 @@ impl Subject {
             }
         };
         let mut answers = self.batch(&commands);
+
         for (command, reply) in commands.into_iter().zip(codec::replies(&answers)) {
             self.is_semaphore = command.resource.is_semaphore();
             assert_ne!(reply, Err(crate::error::Cause::Garbled), "{step}");
@@ -243,6 +247,7 @@ impl Subject {
                     .insert(command.id, command.ticket.unwrap_or(ticket));
             }
         }
+
         answers.pop()
     }
 
@@ -323,10 +328,12 @@ pub(super) fn all_keys() -> Vec<String> {
 pub(super) fn age(millis: u64, redis: &mut dyn FnMut(&[&str]) -> Result<Value, String>) {
     let millis = millis as i64;
     let mut redis = |words: &[&str]| redis(words).expect("no error");
+
     for key in &all_keys() {
         let Value::Int(left @ 0..) = redis(&["PTTL", key]) else {
             continue;
         };
+
         if key.ends_with("waiters") {
             let members = from_redis_value(redis(&["ZRANGE", key, "0", "-1", "WITHSCORES"]));
             let members: Vec<(String, i64)> = members.expect("scores");
@@ -345,6 +352,7 @@ pub(super) fn age(millis: u64, redis: &mut dyn FnMut(&[&str]) -> Result<Value, S
                 .map(|word| word.parse().expect("a number"))
                 .collect();
             let [lapsed, ends] = [2, 3].map(|i| (totals[i] - millis).max(0));
+
             redis(&[
                 "SET",
                 key,
@@ -401,6 +409,7 @@ fn show_answer(answer: &Value) -> String {
         Int(position @ 1..) => format!(" as in answer {position}"),
         _ => String::new(),
     };
+
     let answer = match answer {
         Int(0) => return "nothing".to_owned(),
         Int(1) => return "released".to_owned(),

@@ -115,6 +115,7 @@ impl Group {
             Ok(time) if word.len() == 13 => (time - millis).to_string(),
             _ => word.to_owned(),
         };
+
         let [record, ends, ..] = term_keys("");
         let words: Vec<_> = self
             .fake
@@ -125,6 +126,7 @@ impl Group {
             .map(older)
             .collect();
         let mut writes = vec![["SET".to_owned(), record, words.join(" ")].to_vec()];
+
         for (end, member) in self.fake.members(0, &ends).expect("a set") {
             writes.push(vec![
                 "ZADD".into(),
@@ -133,6 +135,7 @@ impl Group {
                 member.to_string(),
             ]);
         }
+
         for write in writes {
             let words = Vec::from_iter(write.iter().map(String::as_str));
             self.real.redis(&words).expect("written");
@@ -211,6 +214,7 @@ fn s9_a_term_shares_the_latest_look_up_of_a_route_that_is_not_in_the_future_and_
     let mut group = Group::with(&[]);
     group.later(MINUTE);
     let now = group.record.now;
+
     for (route, confirmed, kept) in [
         ("r", now - 5, now - 5),
         ("r", now - 9, now - 5),
@@ -225,6 +229,7 @@ fn s9_a_term_shares_the_latest_look_up_of_a_route_that_is_not_in_the_future_and_
         );
         assert_eq!(record.expect("its term").confirmed, kept);
     }
+
     let stale = group.refresh("x");
     group.promote();
     assert_eq!(group.entry(group.refresh("x").with("confirmed", 0)), None);
@@ -259,11 +264,13 @@ fn an_inspection_begins_no_term_and_reports_an_objection() {
     let mut group = Group::with(&["x"]);
     let inspect = || action("inspect", "b", "2").with("former", "1");
     let before = group.fake.clone();
+
     let record = group.run(inspect()).expect("a term");
     assert_eq!(
         (record.id, record.recovery, &group.fake),
         (None, awaiting(&["x"]), &before)
     );
+
     group.promote();
     group.run(group.refresh("y").with("objection", "late"));
     assert_eq!(
@@ -289,6 +296,7 @@ fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() 
         [Some(MemberEntry::Registered); 2]
     );
     assert_eq!(group.record.steady_attachments.as_deref(), Some("1/1/0"));
+
     group.run(group.refresh("z").with("attachments", "1/2/0"));
     assert_eq!(group.record.steady_attachments, None);
 
@@ -297,6 +305,7 @@ fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() 
         ["y", "z"].map(|member| group.register(member)),
         [Some(MemberEntry::Admitted), Some(MemberEntry::Registered)]
     );
+
     for member in ["id:x", "id:y"] {
         group.run(
             Invocation::term("", "leave")
@@ -375,6 +384,7 @@ fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
         .server
         .command(&["CONFIG", "SET", "maxmemory", "0"]);
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
+
     let (now, replies) = group.real.call(&join("b", "2"));
     let reply = Value::Array(
         [Value::Int(now as i64)]
@@ -396,6 +406,7 @@ fn a_record_of_another_version_is_refused_and_left_as_it_is() {
     let leave = Invocation::term("", "leave")
         .with("term", "a1")
         .with("member", "id:x");
+
     for call in [
         join("b", "2"),
         action("inspect", "a", "1"),
