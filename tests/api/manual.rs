@@ -55,7 +55,10 @@ fn has_heading(text: &str, anchor: &str) -> bool {
     headings
         .map(|(_, heading)| heading.to_lowercase().replace(' ', "-"))
         .any(|heading| {
-            heading.replace(|it: char| !it.is_alphanumeric() && !"-_".contains(it), "") == anchor
+            heading.replace(
+                |letter: char| !letter.is_alphanumeric() && !"-_".contains(letter),
+                "",
+            ) == anchor
         })
 }
 
@@ -74,11 +77,12 @@ fn every_link_resolves_in_the_repository() {
         let text = read(&page);
         for label in enclosed(&text, "][", ']') {
             assert!(
-                definitions(&text).any(|(it, _)| it == label),
+                definitions(&text).any(|(defined, _)| defined == label),
                 "{page} must define [{label}]"
             );
         }
-        let targets = enclosed(&text, "](", ')').chain(definitions(&text).map(|(_, it)| it));
+        let targets =
+            enclosed(&text, "](", ')').chain(definitions(&text).map(|(_, target)| target));
         for target in targets.filter(|target| !target.starts_with("https://")) {
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
             let file = if file.is_empty() {

@@ -16,17 +16,11 @@ const MODES: [&str; 3] = ["exclusive", "shared", "permits"];
 
 #[test]
 fn the_page_shows_the_recorder_of_the_example_and_explains_every_alert() {
-    let shown = PAGE
-        .split("```")
-        .nth(1)
-        .unwrap()
-        .split_once("\n\n")
-        .unwrap()
-        .1;
-    assert!(
-        include_str!("../../examples/monitoring/main.rs").contains(shown),
-        "{shown}"
-    );
+    let (_, rest) = PAGE.split_once("fn install_recorder").unwrap();
+    let (shown, _) = rest.split_once("```").unwrap();
+    let example = include_str!("../../examples/monitoring/main.rs");
+    assert!(example.contains(shown), "{shown}");
+
     let rules = include_str!("../../examples/monitoring/alerts.yml").lines();
     let alerts: Vec<_> = rules
         .filter_map(|line| line.trim().strip_prefix("- alert: "))
