@@ -12,10 +12,13 @@ use super::{
     history::{Ms, What},
     life::Part,
     rng::SeededRng,
-    run::CLOCKS_APART,
+    server::Memory,
     world::{Sim, World},
 };
 use crate::testing::{network::Link, server::Condition, store::Store};
+
+/// The largest clock skew between nodes in most runs.
+pub(super) const CLOCKS_APART: Ms = 600;
 
 /// How many snapshots of each node are kept.
 const SNAPSHOTS: usize = 24;
@@ -226,16 +229,6 @@ pub(super) fn wake(world: &mut World, node: usize) {
         world.servers[node].change(|server| server.condition = Condition::Running);
         world.review_node(node);
     }
-}
-
-/// The data that a node restarts with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Memory {
-    Empty,
-    /// Everything except about the last second.
-    LastSecond,
-    /// A snapshot of any age.
-    Old,
 }
 
 /// Kills a node and restarts it at once with `store`.

@@ -9,7 +9,7 @@ use super::{
     count::count,
     history::Ms,
     life::Life,
-    world::{Sim, World},
+    world::{Route, Sim, World},
 };
 use crate::{
     error::SessionEnd,
@@ -22,45 +22,11 @@ use crate::{
 /// How long a server takes at most to notice that a connection has ended.
 pub(super) const NOTICED: Ms = 1500;
 
-/// One client's route to one server.
-pub(super) struct Route {
-    /// The current link, and the link without faults.
-    pub(super) link: Link,
-    pub(super) sound: Link,
-    /// Whether the server lets the client subscribe.
-    pub(super) has_pushes: bool,
-    /// Until the client has connected, the link is perfect. A scenario can thus use a new client at
-    /// once.
-    is_new: bool,
-    /// The client's connection, and when it was made.
-    connection: Option<u64>,
-    pub(super) connected: Ms,
-    /// When the client last noticed that a connection had ended with its server's process.
-    pub(super) noticed_restart: Ms,
-    /// Since when all messages have arrived in time.
-    healthy: Option<Ms>,
-}
-
 /// A link on which a message takes from `least` to `most`.
 pub(super) fn link((least, most): (Ms, Ms)) -> Link {
     Link {
         delay: Duration::from_millis(least)..=Duration::from_millis(most),
         ..Link::default()
-    }
-}
-
-impl Route {
-    pub(super) fn new(sound: Link, has_pushes: bool) -> Self {
-        Self {
-            link: sound.clone(),
-            sound,
-            has_pushes,
-            is_new: true,
-            connection: None,
-            connected: 0,
-            noticed_restart: 0,
-            healthy: None,
-        }
     }
 }
 

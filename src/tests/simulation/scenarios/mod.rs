@@ -18,13 +18,13 @@ use tokio::{
 };
 
 use super::{
-    chaos::{self, Memory},
+    chaos,
     history::{Call, Kind, Ms, Note, Settings, What},
     life::{self, Life, Part},
     rng::SeededRng,
     routes::{self, NOTICED},
-    run::{Process, Stage},
-    server::{SEMAPHORES, Server},
+    server::{Memory, SEMAPHORES, Server},
+    stage::{Process, Stage},
     work::Cut,
     world::World,
 };

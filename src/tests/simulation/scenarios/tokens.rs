@@ -319,7 +319,7 @@ impl Scenario<'_> {
         self.stage.sim.with(|world| {
             world.servers[node].change(|server| server.step -= ahead as i64 * 1000);
             let on = format!("node {node}, its clock is right again");
-            chaos::crash(world, node, 0, chaos::Memory::Empty, on);
+            chaos::crash(world, node, 0, Memory::Empty, on);
         });
     }
 
