@@ -39,27 +39,35 @@ pub(super) fn count(what: &'static str) {
 
 /// Counts a node's reply to the command `name`.
 pub(super) fn count_reply(name: &str, reply: &Reply) {
-    count(match (name, reply) {
-        ("give back", _) => "vote given back",
-        ("repair", Reply::Voted { .. }) => "vote repaired",
-        ("repair", Reply::Waiting { .. }) => "holder in the queue with ticket 0",
-        ("lock" | "try lock", Reply::Voted { .. }) => "free lock taken",
-        (_, Reply::Gone) => "lease gone",
-        (
-            _,
-            Reply::Voted {
-                outranked: true, ..
-            },
-        ) => "outranked",
-        (
-            _,
-            Reply::Voted {
-                owners: Some(_), ..
-            },
-        ) => "scan answered",
-        (_, Reply::Waiting { ahead: None, .. }) => "try refused without a place",
+    if name == "give back" {
+        count("vote given back");
+        return;
+    }
+
+    let case = match reply {
+        Reply::Voted {
+            outranked, owners, ..
+        } => case_of_vote(name, *outranked, owners.is_some()),
+        Reply::Waiting { .. } if name == "repair" => "holder in the queue with ticket 0",
+        Reply::Waiting { ahead: None, .. } => "try refused without a place",
+        Reply::Gone => "lease gone",
         _ => "other reply",
-    });
+    };
+    count(case);
+}
+
+fn case_of_vote(name: &str, is_outranked: bool, has_owners: bool) -> &'static str {
+    if name == "repair" {
+        "vote repaired"
+    } else if name == "lock" || name == "try lock" {
+        "free lock taken"
+    } else if is_outranked {
+        "outranked"
+    } else if has_owners {
+        "scan answered"
+    } else {
+        "other reply"
+    }
 }
 
 /// Returns and resets this thread's counts.

@@ -1,5 +1,9 @@
 //! Which fault voids which promise. Only this table switches validators off, and the page
 //! `docs::faults` is printed from it.
+//!
+//! Besides the numbered promises, the table names three checks: "S2 in sequence"
+//! (`promises::safety`), "whole lease" (`whole`), and "verdicts", which says that an error or a
+//! `None` is true.
 
 /// A fault, what it voids, and why.
 pub(super) struct Fault {
@@ -43,6 +47,7 @@ pub(super) const HARMLESS: &[&str] = &[
     MEDDLED, STARVED, PAUSE, LONG_PAUSE, DEATH, DROP, FORGET, ONE_MORE,
 ];
 
+/// The faults that void promises. A run has at most one of them.
 pub(super) const VOIDING: &[Fault] = &[
     Fault {
         name: FORWARD,
@@ -122,27 +127,37 @@ pub(super) const VOIDING: &[Fault] = &[
     },
 ];
 
-/// Whether `promise` holds under `fault`.
+/// Whether `promise` must hold in a run that has this `fault`, besides any harmless ones.
 pub(super) fn holds(promise: &str, fault: Option<&str>) -> bool {
-    let voided = |known: &&Fault| Some(known.name) == fault && known.voids.contains(&promise);
-    !VOIDING.iter().any(|known| voided(&known))
+    let Some(fault) = VOIDING.iter().find(|known| Some(known.name) == fault) else {
+        return true;
+    };
+
+    // A promise for readers or permits is void whenever a promise that it rests on is.
+    let rests_on: &[&str] = match promise {
+        "S6" | "one count" => &["S1"],
+        "S7" => &["S2"],
+        "S8" => &["S1", "S2"],
+        "F5" | "F7" => &["F1"],
+        _ => &[promise],
+    };
+    !rests_on.iter().any(|basis| fault.voids.contains(basis))
 }
 
-/// The table in `docs::faults`. It omits the validators that are not numbered promises.
+/// The table in `docs::faults`. It omits the checks that are not numbered promises.
 pub(super) fn table() -> String {
+    let is_numbered = |promise: &&str| promise.len() == 2;
+
     let mut table = String::from("| fault | voids | why |\n|---|---|---|\n");
     for Fault { name, voids, why } in VOIDING {
-        let numbered: Vec<_> = voids
-            .iter()
-            .copied()
-            .filter(|promise| promise.len() == 2)
-            .collect();
+        let numbered: Vec<_> = voids.iter().copied().filter(is_numbered).collect();
         table += &format!("| {name} | {} | {why} |\n", numbered.join(", "));
     }
+
     table += "\nThese faults void nothing, as long as a majority of the nodes keeps its data:\n\n";
+    for name in HARMLESS {
+        table += &format!("- {name}\n");
+    }
+
     table
-        + &HARMLESS
-            .iter()
-            .map(|name| format!("- {name}\n"))
-            .collect::<String>()
 }

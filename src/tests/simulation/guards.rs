@@ -1,99 +1,67 @@
-//! Follows the guards and the counted votes while a run is under way.
+//! Follows the guards and the counted votes while a run is under way, and compares them with the
+//! keys on the nodes.
 
 use std::sync::Arc;
 
 use super::{
-    history::{Call, Ms, Note, What},
+    history::{Call, Ms, NOBODY, What},
     life::Life,
-    server::{Server, place_of},
-    world::{Out, Sim, World},
+    server::{Server, resource_index},
+    world::{FollowedGuard, Sim, World},
 };
 use crate::{LockGuard, proto::id};
 
+/// How soon the next guards are checked, if there are too many to check at once.
+const NEXT_TURN: Ms = 5;
+
+/// How soon `lost()` must resolve after a lease has ended. A timer may be late by a millisecond or
+/// two.
+const TOLD_WITHIN: Ms = 3;
+
+/// The check of the counted votes is skipped once for each this many requests, so that a burst does
+/// not take quadratic time.
+const REQUESTS_PER_SKIP: usize = 32;
+
+/// How many such checks are skipped after a violation, which they would only report again.
+const SKIPS_AFTER_VIOLATION: usize = 100;
+
+/// A node's vote that a request counts. A writer sorts before the readers of its node.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CountedVote {
+    resource: usize,
+    node: usize,
+    is_shared: bool,
+    id: Arc<str>,
+}
+
 impl Sim {
-    /// Notes which guards have become invalid, and whether the nodes back those that are valid
-    /// (S3).
-    pub(super) fn look_at_guards(&self) {
-        self.look_at(usize::MAX);
-    }
-
-    /// Like `look_at_guards`, for the next `most` guards in turn. Returns when to check again.
-    pub(super) fn look_at(&self, most: usize) -> Option<Ms> {
-        let mut guards = std::mem::take(&mut self.world().guards);
-        let others = guards.split_off(most.min(guards.len()));
-        let mut next = (!others.is_empty()).then(|| self.now() + 5);
-        let mut live = Vec::new();
-        for mut out in guards {
-            let call = out.call;
-            let Some(guard) = out.guard.upgrade() else {
-                self.note(What::Over(call));
-                continue;
-            };
-            let (before, left) = (self.now(), guard.remaining());
-            let mut world = self.world();
-            let client = world.history.call(call).client;
-            if world.lives[client].is_dead() {
-                continue;
-            }
-            if left.is_zero() {
-                world.ends(call);
-                continue;
-            }
-            world.call_mut(call).valid = before;
-            world.check_backing(call);
-            let now = world.now();
-            let end = now + left.as_millis() as Ms;
-            if out.next <= now {
-                world.check_whole(call, out.valid_until);
-                out.valid_until = end;
-                out.next = now + world.history.settings.few();
-            }
-            let last = (left.as_nanos() as Ms - 1) / 1_000_000;
-            let look = out.next.min(now + last.max(1));
-            next = Some(next.map_or(look, |next: Ms| next.min(look)));
-            live.push(out);
-        }
-        let mut world = self.world();
-        world.guards.extend(others);
-        world.guards.extend(live);
-        next
-    }
-
-    /// Ends a call, dropping its guard if it got one in time.
-    pub(super) fn gives_up(&self, call: u16, guard: Option<LockGuard>) {
-        let Some(guard) = guard else {
-            return self.note(What::Given(call));
-        };
-        let guard = Arc::new(guard);
-        self.follow(call, &guard);
-        self.note(What::Releases(call));
-        drop(guard);
-    }
-
     /// Follows a guard that has just been handed out.
     pub(super) fn follow(&self, call: u16, guard: &Arc<LockGuard>) {
+        // A guard that has ended by now must be noted first, or the two would seem to overlap.
         self.look_at_guards();
+
         let token = guard.fencing_token();
         let left = guard.remaining();
+        if left.is_zero() {
+            // The task that received the guard passed it on too late.
+            let why = "its lease had ended when it came".to_owned();
+            self.note(What::Failed(call, why));
+            return;
+        }
+
         self.with(|world| {
-            if left.is_zero() {
-                // The task that received the guard passed it on too late.
-                let why = "its lease had ended when it came".to_owned();
-                return world.note(What::Failed(call, why));
-            }
             world.note(What::Had(call, token));
             let now = world.now();
-            let few = world.history.settings.few();
             world.call_mut(call).had = Some(now);
             world.call_mut(call).changed = now;
-            // Wake the agenda's task, so that it schedules a check of this guard.
-            world.rang = true;
-            world.guards.push(Out {
+
+            world.guards.push(FollowedGuard {
                 call,
                 guard: Arc::downgrade(guard),
-                next: now + few,
+                check_whole_at: now + world.history.settings.spread_time(),
                 valid_until: now + left.as_millis() as Ms,
             });
+            world.must_reschedule = true;
         });
     }
 
@@ -102,105 +70,209 @@ impl Sim {
     pub(super) fn follow_all(&self, calls: &[u16], guard: LockGuard) -> Vec<Arc<LockGuard>> {
         let guards: Vec<_> = guard.split().map(Arc::new).collect();
         assert_eq!(calls.len(), guards.len());
-        calls
-            .iter()
-            .zip(&guards)
-            .for_each(|(call, guard)| self.follow(*call, guard));
+
+        for (call, guard) in calls.iter().zip(&guards) {
+            self.follow(*call, guard);
+        }
         guards
     }
 
-    /// Reports any two conflicting requests that count the same node (R6). With hundreds of
-    /// requests, it checks only now and then.
-    pub(super) fn look_at_counts(&self) {
-        let mut world = self.world();
-        if world.skips > 0 {
-            world.skips -= 1;
+    /// Ends a call, dropping its guard if it got one in time.
+    pub(super) fn give_up(&self, call: u16, guard: Option<LockGuard>) {
+        let Some(guard) = guard else {
+            self.note(What::Given(call));
             return;
-        }
-        let (world, mut counted, mut requests) = (&mut *world, Vec::new(), 0);
-        for (client, redlock) in world.clients.iter().enumerate() {
-            if world.lives[client].is_dead() {
-                continue;
-            }
-            let lacks = world.history.own[client].lacks;
-            redlock.client.table.visit(|request, cx| {
-                let (resource, kind) = (place_of(request.resource().name()), request.id().kind());
-                let nodes = (0..world.servers.len()).filter(|node| Some(*node) != lacks);
-                let nodes = nodes
-                    .enumerate()
-                    .filter(|(index, _)| request.counts(*index, cx.now));
-                if !request.resource().is_semaphore() {
-                    let id = request.id().text();
-                    counted.extend(
-                        nodes.map(|(_, node)| {
-                            (resource, node, kind == id::Kind::Shared, id.clone())
-                        }),
-                    );
-                }
-                requests += 1;
-            });
-        }
-        world.skips = requests / 32;
-        // A writer sorts before the readers of its node.
-        counted.sort_unstable();
-        for pair in counted.windows(2) {
-            let (&(resource, node, reads, ref one), other) = (&pair[0], &pair[1]);
-            // A node whose keys were deleted gives its vote twice, and has no grace for that.
-            let recent = |meddled: Ms| world.now() < meddled + 2 * world.history.settings.grace;
-            if (resource, node) == (other.0, other.1)
-                && !reads
-                && !world.servers[node].meddled.is_some_and(recent)
-            {
-                let calls =
-                    [one, &other.3].map(|id| world.history.owner(id, resource).unwrap_or(0));
-                world.broken(
-                    "one count",
-                    &calls,
-                    format!("calls {calls:?} both count node {node}"),
-                );
-                world.skips = 100;
-            }
-        }
+        };
+
+        let guard = Arc::new(guard);
+        self.follow(call, &guard);
+        self.note(What::Releases(call));
+        drop(guard);
+    }
+
+    /// Notes that the release of a guard begins, after a last check of its lease.
+    pub(super) fn note_release(&self, call: u16) {
+        self.look_at_guards();
+        self.note(What::Releases(call));
     }
 
     /// Records a change to a guard's ttl or renewal.
-    pub(super) fn changes(&self, call: u16, change: impl FnOnce(&mut Call)) {
+    pub(super) fn change_call(&self, call: u16, change: impl FnOnce(&mut Call)) {
         self.with(|world| {
             let now = world.now();
             let call = world.call_mut(call);
             change(call);
-            call.longest = call.longest.max(call.ttl);
+            call.longest_ttl = call.longest_ttl.max(call.ttl);
             call.changed = now;
         });
+    }
+
+    /// Notes which guards have ended, and checks that the nodes back those that are valid (S3).
+    pub(super) fn look_at_guards(&self) {
+        self.look_at_some_guards(usize::MAX);
+    }
+
+    /// Like `look_at_guards`, for the next `most` guards in turn. Returns when to look again.
+    pub(super) fn look_at_some_guards(&self, most: usize) -> Option<Ms> {
+        let mut guards = std::mem::take(&mut self.world().guards);
+        let postponed = guards.split_off(most.min(guards.len()));
+
+        let mut next_looks = Vec::new();
+        if !postponed.is_empty() {
+            next_looks.push(self.now() + NEXT_TURN);
+        }
+
+        let mut still_valid = Vec::new();
+        for mut followed in guards {
+            if let Some(next_look) = self.look_at_guard(&mut followed) {
+                next_looks.push(next_look);
+                still_valid.push(followed);
+            }
+        }
+
+        let mut world = self.world();
+        world.guards.extend(postponed);
+        world.guards.extend(still_valid);
+        next_looks.into_iter().min()
+    }
+
+    /// Checks one guard. Returns when to look at it again, or `None` if it has ended.
+    fn look_at_guard(&self, followed: &mut FollowedGuard) -> Option<Ms> {
+        let call = followed.call;
+        let Some(guard) = followed.guard.upgrade() else {
+            self.note(What::Over(call));
+            return None;
+        };
+
+        // The clock is read first, so that in real time the guard was surely valid at that moment.
+        let seen_at = self.now();
+        let left = guard.remaining();
+
+        let mut world = self.world();
+        let client = world.history.call(call).client;
+        if world.lives[client].is_dead() {
+            return None;
+        }
+        if left.is_zero() {
+            world.on_lease_ended(call);
+            return None;
+        }
+
+        world.call_mut(call).valid = seen_at;
+        world.check_backing(call);
+
+        let now = world.now();
+        if followed.check_whole_at <= now {
+            world.check_whole(call, followed.valid_until);
+            followed.valid_until = now + left.as_millis() as Ms;
+            followed.check_whole_at = now + world.history.settings.spread_time();
+        }
+
+        // The nodes must still back a lease in the last millisecond of its validity.
+        let until_last_moment = (left.as_nanos() as Ms - 1) / 1_000_000;
+        Some(followed.check_whole_at.min(now + until_last_moment.max(1)))
     }
 }
 
 impl World {
-    /// Records that the lease of a guard has ended.
-    fn ends(&mut self, call: u16) {
-        self.note(What::Over(call));
-        self.check_loss(call);
-        if self.watched.get(&call) == Some(&false) {
-            self.expect_told(call, self.lives[self.history.call(call).client].clone());
+    /// Checks the invariant behind S1 and S6: no two requests count the same node, unless both are
+    /// readers (R6). With hundreds of requests, it checks only now and then.
+    pub(super) fn check_counted_votes(&mut self) {
+        if self.checks_to_skip > 0 {
+            self.checks_to_skip -= 1;
+            return;
+        }
+
+        let (mut votes, requests) = self.counted_votes();
+        self.checks_to_skip = requests / REQUESTS_PER_SKIP;
+        votes.sort_unstable();
+
+        for (vote, next) in votes.iter().zip(votes.iter().skip(1)) {
+            let CountedVote { resource, node, .. } = *vote;
+            let is_conflict = (resource, node) == (next.resource, next.node) && !vote.is_shared;
+            if !is_conflict || self.has_just_lost_keys(node) {
+                continue;
+            }
+
+            let calls =
+                [&vote.id, &next.id].map(|id| self.history.owner(id, resource).unwrap_or(NOBODY));
+            let what = format!("calls {calls:?} both count node {node}");
+            self.broken("one count", &calls, what);
+            self.checks_to_skip = SKIPS_AFTER_VIOLATION;
         }
     }
 
-    /// Checks that `lost()` resolves soon after a lease ends, or soon after a paused client
-    /// resumes.
-    fn expect_told(&mut self, call: u16, life: Life) {
-        let paused = life.is_paused();
-        // A timer may be late by a millisecond or two.
-        self.after(3, move |world| {
-            if paused {
-                return world.expect_told(call, life);
+    /// The votes for locks that the live clients count now, and how many requests they have in all.
+    fn counted_votes(&self) -> (Vec<CountedVote>, usize) {
+        let mut votes = Vec::new();
+        let mut requests = 0;
+
+        for (client, redlock) in self.clients.iter().enumerate() {
+            if self.lives[client].is_dead() {
+                continue;
             }
-            let runs = !life.is_dead() && !life.is_paused();
-            if runs && world.watched.get(&call) == Some(&false) {
-                world.broken(
-                    "S3",
-                    &[call],
-                    "`lost()` did not tell of the end in time".into(),
-                );
+
+            redlock.client.table.visit(|request, cx| {
+                requests += 1;
+                if request.resource().is_semaphore() {
+                    return;
+                }
+
+                for (index, node) in self.history.own[client].listed_nodes().enumerate() {
+                    if request.counts(index, cx.now) {
+                        votes.push(CountedVote {
+                            resource: resource_index(request.resource().name()),
+                            node,
+                            is_shared: request.id().kind() == id::Kind::Shared,
+                            id: request.id().text().clone(),
+                        });
+                    }
+                }
+            });
+        }
+
+        (votes, requests)
+    }
+
+    /// Excuses a vote that is counted twice. A node whose keys were deleted gives its vote again,
+    /// and has no grace for that.
+    fn has_just_lost_keys(&self, node: usize) -> bool {
+        let aftermath = 2 * self.history.settings.grace;
+        self.servers[node]
+            .meddled_at
+            .is_some_and(|meddled| self.now() < meddled + aftermath)
+    }
+
+    /// Records that the lease of a guard has ended, and checks why, and that its holder is told.
+    fn on_lease_ended(&mut self, call: u16) {
+        self.note(What::Over(call));
+        self.check_loss(call);
+
+        if self.awaits_loss(call) {
+            let client = self.history.call(call).client;
+            self.expect_told(call, self.lives[client].clone());
+        }
+    }
+
+    /// Whether a task awaits the `lost()` of this call, which has not resolved yet.
+    fn awaits_loss(&self, call: u16) -> bool {
+        self.has_heard_of_loss.get(&call) == Some(&false)
+    }
+
+    /// S3: `lost()` resolves soon after a lease ends, or soon after a paused client resumes.
+    fn expect_told(&mut self, call: u16, life: Life) {
+        let was_paused = life.is_paused();
+
+        self.after(TOLD_WITHIN, move |world| {
+            if was_paused {
+                world.expect_told(call, life);
+                return;
+            }
+
+            let is_running = !life.is_dead() && !life.is_paused();
+            if is_running && world.awaits_loss(call) {
+                let what = "`lost()` did not tell of the end in time".to_owned();
+                world.broken("S3", &[call], what);
             }
         });
     }
@@ -208,42 +280,51 @@ impl World {
     /// C3: once a release is confirmed, a quorum no longer has its vote. A node that restarted with
     /// old data is exempt.
     pub(super) fn check_released(&mut self, call: u16) {
-        let (resource, now) = (self.history.call(call).resource, self.now());
-        let has = |it: &&Server| it.has_key(resource, call, now) && !it.restored.contains(&call);
-        let (has, settings) = (
-            self.servers.iter().filter(has).count(),
-            self.history.settings_of(call),
-        );
-        if settings.listed() - has < settings.quorum {
-            self.broken(
-                "C3",
-                &[call],
-                format!("the release is confirmed, but {has} nodes have its key"),
-            );
+        let resource = self.history.call(call).resource;
+        let settings = self.history.settings_of(call);
+        let now = self.now();
+
+        let keeps_key = |server: &&Server| {
+            server.has_key(resource, call, now) && !server.restored.contains(&call)
+        };
+        let keeping = self.servers.iter().filter(keeps_key).count();
+
+        if settings.listed() - keeping < settings.quorum {
+            let what = format!("the release is confirmed, but {keeping} nodes have its key");
+            self.broken("C3", &[call], what);
         }
     }
 
-    /// S3: while a guard is valid, a quorum of the nodes has its key, counting those that lost it
-    /// in a restart (S5).
+    /// S3: while a guard is valid, a quorum of the nodes has its key. A node that lost the key in a
+    /// restart still counts, because its grace keeps others out (S5).
     fn check_backing(&mut self, call: u16) {
-        let resource = self.history.call(call).resource;
+        let Call {
+            resource, asked, ..
+        } = *self.history.call(call);
         let now = self.now();
-        let has = |server: &&Server| server.has_key(resource, call, now);
-        let lost = |server: &&Server| !has(server) && server.lost_key(resource, call, now);
-        let lost = self.servers.iter().filter(lost).count();
-        let has = self.servers.iter().filter(has).count();
+
+        let mut keeping = 0;
+        let mut forgetful = 0;
+        for server in &self.servers {
+            if server.has_key(resource, call, now) {
+                keeping += 1;
+            } else if server.has_lost_key(resource, call, now) {
+                forgetful += 1;
+            }
+        }
+        if keeping + forgetful >= self.history.settings_of(call).quorum {
+            return;
+        }
+
         // In its last moments, the validity may rest on a node whose clock was moved during the
         // lease.
-        let asked = self.history.call(call).asked;
-        let moved = |note: &Note| matches!(note.what, What::ClockMoved(_)) && note.at >= asked;
-        if has + lost < self.history.settings_of(call).quorum
-            && !self.history.notes.iter().any(moved)
-        {
-            self.broken(
-                "S3",
-                &[call],
-                format!("the guard is valid, but {has} nodes have its key, and {lost} forgot it"),
-            );
+        if self.history.has_clock_moved(asked) {
+            return;
         }
+
+        let what = format!(
+            "the guard is valid, but {keeping} nodes have its key, and {forgetful} forgot it"
+        );
+        self.broken("S3", &[call], what);
     }
 }

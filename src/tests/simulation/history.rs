@@ -7,6 +7,13 @@ use super::rng::call_of;
 /// Milliseconds of virtual time.
 pub(super) type Ms = u64;
 
+/// The number of a call that stands in for commands and keys that belong to no call of the
+/// workload.
+pub(super) const NOBODY: u16 = 0;
+
+/// Ends the description of a fault that lasts for a whole run. Every account lists such a fault.
+pub(super) const WHOLE_RUN: &str = "in this run";
+
 /// Everything that happened.
 #[derive(Debug, Default)]
 pub(super) struct History {
@@ -14,6 +21,7 @@ pub(super) struct History {
     pub(super) settings: Settings,
     /// The settings of each client.
     pub(super) own: Vec<Settings>,
+    /// The calls by number, beginning with [`NOBODY`].
     pub(super) calls: Vec<Call>,
     pub(super) notes: Vec<Note>,
     /// The indices of each call's notes, filled in when the run is over.
@@ -25,40 +33,52 @@ pub(super) struct History {
 pub(super) struct Settings {
     pub(super) nodes: usize,
     /// The node that is not in the client's list.
-    pub(super) lacks: Option<usize>,
+    pub(super) unlisted_node: Option<usize>,
     pub(super) quorum: usize,
-    pub(super) ephemeral: Ms,
+    /// `fifo_ephemeral_ttl`.
+    pub(super) ephemeral_ttl: Ms,
     pub(super) node_timeout: Ms,
-    pub(super) poll: Ms,
-    /// `retry_delay` and `retry_count`.
-    pub(super) retry: Ms,
-    pub(super) attempts: u32,
-    /// The same for all clients.
+    /// `fifo_retry_delay`.
+    pub(super) poll_interval: Ms,
+    pub(super) retry_delay: Ms,
+    pub(super) retry_count: u32,
+    /// `restart_grace`, which is the same for all clients.
     pub(super) grace: Ms,
     /// `clock_drift_factor`, in thousandths.
     pub(super) drift: u64,
     /// The longest delay of a message on a healthy link.
     pub(super) delay: Ms,
     /// `fifo_queue_length`.
-    pub(super) room: u64,
+    pub(super) queue_length: u64,
     /// The percentage of nodes that cannot push to the client.
-    pub(super) polled: u64,
+    pub(super) percent_without_pushes: u64,
 }
 
 impl Settings {
+    /// The nodes in the client's list, in its order.
+    pub(super) fn listed_nodes(&self) -> impl Iterator<Item = usize> + use<> {
+        let unlisted = self.unlisted_node;
+        (0..self.nodes).filter(move |node| Some(*node) != unlisted)
+    }
+
     /// How many nodes are in the client's list.
     pub(super) fn listed(&self) -> usize {
-        self.nodes - usize::from(self.lacks.is_some())
+        self.nodes - usize::from(self.unlisted_node.is_some())
+    }
+
+    /// How many nodes can fail and still leave a quorum.
+    pub(super) fn minority(&self) -> usize {
+        self.nodes - self.quorum
     }
 
     /// The largest clock skew at which tokens still rise when nodes lose data (S2).
-    pub(super) fn clocks_apart(&self) -> Ms {
+    pub(super) fn max_skew(&self) -> Ms {
         (self.grace / 2).saturating_sub(1000)
     }
 
     /// How far a node may lag behind a healthy client: a keep-alive, a poll, and one lost request.
-    pub(super) fn slack(&self) -> Ms {
-        self.ephemeral / 3 + 2 * self.poll + 2 * self.node_timeout + 4 * self.delay
+    pub(super) fn max_lag(&self) -> Ms {
+        self.ephemeral_ttl / 3 + 2 * self.poll_interval + 2 * self.node_timeout + 4 * self.delay
     }
 
     /// The longest round trip on a healthy link, plus the timer granularity.
@@ -68,7 +88,7 @@ impl Settings {
 
     /// How soon a lease must be on all nodes: a split vote takes eight round trips (L3), and a
     /// repair takes two.
-    pub(super) fn few(&self) -> Ms {
+    pub(super) fn spread_time(&self) -> Ms {
         10 * self.round_trip() + 2
     }
 
@@ -77,31 +97,40 @@ impl Settings {
         ttl.min(self.grace)
     }
 
+    /// How long a node keeps the place of a silent waiter whose request has this `ttl`.
     pub(super) fn waiter_ttl(&self, ttl: Ms) -> Ms {
-        self.ephemeral.min(self.period(ttl))
+        self.ephemeral_ttl.min(self.period(ttl))
     }
 
-    /// The validity of a lease of `ttl`.
-    pub(super) fn valid(&self, ttl: Ms) -> Ms {
-        self.period(ttl)
-            .saturating_sub(self.period(ttl) * self.drift / 1000 + 2)
+    /// The validity of a lease of `ttl`: its period, less the allowance for drift (R6).
+    pub(super) fn validity(&self, ttl: Ms) -> Ms {
+        let period = self.period(ttl);
+        let allowance = period * self.drift / 1000 + 2;
+        period.saturating_sub(allowance)
     }
 
-    /// When the client is certain to count a node that started at `started`. Servers report their
-    /// uptime in whole seconds.
+    /// When the client is certain to count a node that started at `started` (R5).
     pub(super) fn counts_from(&self, started: Ms) -> Ms {
+        /// Servers report their uptime in whole seconds.
+        const UPTIME_MARGIN: Ms = 2000;
+
+        // The node has been up since the run began, long before the first client.
         if started == 0 {
-            0
-        } else {
-            started + self.grace * (1000 + self.drift) / 1000 + 2000
+            return 0;
         }
+
+        let grace_with_drift = self.grace * (1000 + self.drift) / 1000;
+        started + grace_with_drift + UPTIME_MARGIN
     }
 
     /// Whether a round trip to a healthy node fits within `node_timeout`, and three times within
-    /// the validity of a lease of `ttl`.
+    /// the validity of a lease of `ttl`. Progress is promised only if it does (L1).
     pub(super) fn answers_in_time(&self, ttl: Ms) -> bool {
-        // The margin covers timer granularity and rounding to milliseconds.
-        self.round_trip() + 8 < self.node_timeout.min(self.valid(ttl) / 3)
+        /// Covers the timer granularity and rounding to milliseconds.
+        const MARGIN: Ms = 8;
+
+        let timeout = self.node_timeout.min(self.validity(ttl) / 3);
+        self.round_trip() + MARGIN < timeout
     }
 
     /// Whether three round trips fit within the waiter ttl for `ttl`, after allowing for drift.
@@ -109,22 +138,29 @@ impl Settings {
         self.answers_in_time(self.waiter_ttl(ttl))
     }
 
-    /// The maximum of each setting.
+    /// Whether replies come in time for `call` both as a waiter and as a holder.
+    pub(super) fn suit(&self, call: &Call) -> bool {
+        self.answers_in_time(call.ttl) && self.waits_in_time(call.first_ttl)
+    }
+
+    /// The maximum of each setting that may differ between clients.
     pub(super) fn max(&self, other: &Self) -> Self {
         Self {
             nodes: self.nodes,
-            lacks: None,
+            unlisted_node: None,
             quorum: self.quorum,
             grace: self.grace,
-            ephemeral: self.ephemeral.max(other.ephemeral),
+            ephemeral_ttl: self.ephemeral_ttl.max(other.ephemeral_ttl),
             node_timeout: self.node_timeout.max(other.node_timeout),
-            poll: self.poll.max(other.poll),
-            retry: self.retry.max(other.retry),
-            attempts: self.attempts.max(other.attempts),
+            poll_interval: self.poll_interval.max(other.poll_interval),
+            retry_delay: self.retry_delay.max(other.retry_delay),
+            retry_count: self.retry_count.max(other.retry_count),
             drift: self.drift.max(other.drift),
             delay: self.delay.max(other.delay),
-            room: self.room.max(other.room),
-            polled: self.polled.max(other.polled),
+            queue_length: self.queue_length.max(other.queue_length),
+            percent_without_pushes: self
+                .percent_without_pushes
+                .max(other.percent_without_pushes),
         }
     }
 }
@@ -136,78 +172,114 @@ pub(super) struct Call {
     pub(super) client: usize,
     pub(super) resource: usize,
     pub(super) kind: Kind,
-    /// The initial ttl, which also bounds the waiter ttl.
-    pub(super) first: Ms,
-    /// The ttl of its renewals.
-    pub(super) ttl: Ms,
-    /// The longest ttl that it ever requested.
-    pub(super) longest: Ms,
-    /// The renewal interval, if the guard renews its lease.
-    pub(super) renews: Option<Ms>,
-    /// How far one node may lag behind the others because renewal was stopped.
-    pub(super) lag: Ms,
-    /// Whether the guard may end without a fault: by `max_hold`, or because renewal was stopped for
-    /// too long.
-    pub(super) limited: bool,
-    /// When the call began, when it got its guard, and when its ttl or renewal last changed.
-    pub(super) asked: Ms,
-    pub(super) had: Option<Ms>,
-    pub(super) changed: Ms,
-    /// The last moment at which its guard was seen to be valid.
-    pub(super) valid: Ms,
-    /// Whether its future is currently not being polled.
-    pub(super) idle: bool,
     /// Whether it is a reader or requests permits.
     pub(super) shared: bool,
     /// The number of permits requested, and the limit.
     pub(super) permits: Option<(u32, u32)>,
-    /// Whether it is part of a `lock_all`.
-    pub(super) several: bool,
+    pub(super) is_in_lock_all: bool,
+
+    /// The initial ttl, which also bounds the waiter ttl.
+    pub(super) first_ttl: Ms,
+    /// The ttl of its renewals.
+    pub(super) ttl: Ms,
+    /// The longest ttl that it ever requested.
+    pub(super) longest_ttl: Ms,
+    /// `None` if the guard does not renew its lease.
+    pub(super) renewal_interval: Option<Ms>,
+    /// How far one node may lag behind the others because renewal was stopped.
+    pub(super) lag: Ms,
+    /// Whether the guard may end without a fault: by `max_hold`, or because renewal was stopped for
+    /// too long.
+    pub(super) may_end_by_itself: bool,
+    /// Whether its future is currently not being polled.
+    pub(super) is_idle: bool,
+
+    /// When the call began.
+    pub(super) asked: Ms,
+    /// When it got its guard.
+    pub(super) had: Option<Ms>,
+    /// When its ttl or its renewal last changed.
+    pub(super) changed: Ms,
+    /// The last moment at which its guard was seen to be valid.
+    pub(super) valid: Ms,
 }
 
 impl Call {
-    /// How soon a renewing call contacts a node that has lost its key. At the latest, it renews
-    /// after a third of its longest ttl.
-    pub(super) fn knows_after(&self) -> Option<Ms> {
-        self.renews.map(|every| every.max(self.longest / 3))
-    }
-
+    /// A call for an exclusive lock that renews its lease.
     pub(super) fn new(client: usize, resource: usize, kind: Kind, ttl: Ms) -> Self {
         Self {
             client,
             resource,
             kind,
-            first: ttl,
+            shared: false,
+            permits: None,
+            is_in_lock_all: false,
+            first_ttl: ttl,
             ttl,
-            longest: ttl,
-            renews: Some(ttl / 3),
+            longest_ttl: ttl,
+            renewal_interval: Some(ttl / 3),
             lag: 0,
-            limited: false,
+            may_end_by_itself: false,
+            is_idle: false,
             asked: 0,
             had: None,
             changed: 0,
             valid: 0,
-            idle: false,
-            shared: false,
-            permits: None,
-            several: false,
         }
     }
 
+    /// Turns the call into one for `weight` of `limit` permits.
+    pub(super) fn for_permits(self, weight: u32, limit: u32) -> Self {
+        Self {
+            shared: true,
+            permits: Some((weight, limit)),
+            ..self
+        }
+    }
+
+    /// The number of permits requested; zero for a lock.
+    pub(super) fn weight(&self) -> u32 {
+        self.permits.map_or(0, |(weight, _)| weight)
+    }
+
+    /// The limit of the semaphore according to this call; zero for a lock.
+    pub(super) fn limit(&self) -> u32 {
+        self.permits.map_or(0, |(_, limit)| limit)
+    }
+
+    /// How soon a renewing call contacts a node that has lost its key. At the latest, it renews
+    /// after a third of its longest ttl.
+    pub(super) fn notices_loss_within(&self) -> Option<Ms> {
+        let interval = self.renewal_interval?;
+        Some(interval.max(self.longest_ttl / 3))
+    }
+
     /// Records that renewal has stopped.
-    pub(super) fn stopped(&mut self) {
-        let behind = self.knows_after().unwrap_or(0);
+    pub(super) fn stop_renewal(&mut self) {
+        let behind = self.notices_loss_within().unwrap_or(0);
         self.lag = self.lag.max(behind);
-        self.renews = None;
+        self.renewal_interval = None;
     }
 
     /// Records a successful extend by `ttl`. The renewal interval follows the new ttl.
-    pub(super) fn extended(&mut self, ttl: Ms) {
+    pub(super) fn on_extended(&mut self, ttl: Ms) {
         self.ttl = ttl;
-        self.renews = self.renews.map(|every| every.max(ttl / 3));
+        if let Some(interval) = self.renewal_interval {
+            self.renewal_interval = Some(interval.max(ttl / 3));
+        }
     }
 }
 
+/// The kinds of two calls. Most promises have a variant for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pair {
+    Writers,
+    ReaderAndWriter,
+    /// Two readers, or two requests for permits.
+    Shared,
+}
+
+/// The method by which a call asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Lock,
@@ -215,6 +287,7 @@ pub(super) enum Kind {
     Enqueue,
 }
 
+/// An event and its time.
 #[derive(Clone, Debug)]
 pub(super) struct Note {
     pub(super) at: Ms,
@@ -225,18 +298,22 @@ pub(super) struct Note {
 #[allow(dead_code)] // Some fields are only printed, in failure reports.
 #[derive(Clone, Debug)]
 pub(super) enum What {
-    // The workload's side.
+    // ---- The workload's side
+    /// The call is polled for the first time.
     Asks(u16),
     /// `enqueue` returned a ticket.
     Recorded(u16),
-    /// A future that waits for its turn is polled, or was dropped while the ticket is kept.
+    /// A future that waits for its turn is polled.
     Polled(u16),
+    /// That future is no longer polled, or was dropped while the ticket is kept.
     Unpolled(u16),
     /// A guard was handed out with this fencing token.
     Had(u16, u64),
+    /// A try returned `None`.
     NotHad(u16),
     /// `run` has begun its work.
     Works(u16),
+    /// The call returned this error.
     Failed(u16, String),
     /// The call was dropped, or left the queue, before it had a guard.
     Given(u16),
@@ -248,7 +325,8 @@ pub(super) enum What {
     Confirmed(u16),
     /// The guard was seen to be no longer valid.
     Over(u16),
-    // The nodes' side.
+
+    // ---- The nodes' side
     /// `node`, which has been up since `up_since`, gives its vote.
     Votes {
         call: u16,
@@ -256,18 +334,12 @@ pub(super) enum What {
         up_since: Ms,
     },
     /// The call is in the queue on `node` with `ticket`.
-    Queues {
-        call: u16,
-        node: usize,
-        ticket: u64,
-    },
+    Queues { call: u16, node: usize, ticket: u64 },
     /// Neither vote nor ticket is left on `node`.
-    Out {
-        call: u16,
-        node: usize,
-        why: Out,
-    },
-    // The world's side.
+    Out { call: u16, node: usize, why: Out },
+
+    // ---- The world's side
+    /// A fault, and what it strikes.
     Fault(&'static str, String),
     /// A node's clock was stepped forward.
     ClockMoved(usize),
@@ -279,8 +351,11 @@ pub(super) enum What {
         node: usize,
         is_cut: bool,
     },
+    /// This client stops running.
     Paused(usize),
+    /// This client runs again.
     Resumed(usize),
+    /// This client is killed.
     Crashed(usize),
     /// These calls broke a promise, in the way described.
     Broken(&'static str, Vec<u16>, String),
@@ -336,6 +411,17 @@ pub(super) struct Violation {
     pub(super) calls: Vec<u16>,
 }
 
+impl Violation {
+    pub(super) fn new(promise: &'static str, at: Ms, calls: &[u16], what: String) -> Self {
+        Self {
+            promise,
+            at,
+            what,
+            calls: calls.to_vec(),
+        }
+    }
+}
+
 impl History {
     pub(super) fn call(&self, call: u16) -> &Call {
         &self.calls[usize::from(call)]
@@ -343,17 +429,23 @@ impl History {
 
     /// The call that the request `id` for `resource` belongs to.
     pub(super) fn owner(&self, id: &str, resource: usize) -> Option<u16> {
+        // The id names the first call of a `lock_all`, and the calls for the other names follow it.
         let first = call_of(id)?;
         let mut calls = self.calls.iter().skip(first.into());
-        Some(first + calls.position(|call| call.resource == resource)? as u16)
+        let offset = calls.position(|call| call.resource == resource)?;
+        Some(first + offset as u16)
     }
 
-    /// How many of the two calls are shared.
-    pub(super) fn readers(&self, calls: [u16; 2]) -> usize {
-        calls
-            .into_iter()
-            .filter(|call| self.call(*call).shared)
-            .count()
+    pub(super) fn pair(&self, one: u16, other: u16) -> Pair {
+        match (self.call(one).shared, self.call(other).shared) {
+            (false, false) => Pair::Writers,
+            (true, true) => Pair::Shared,
+            _ => Pair::ReaderAndWriter,
+        }
+    }
+
+    pub(super) fn are_for_same_resource(&self, one: u16, other: u16) -> bool {
+        self.call(one).resource == self.call(other).resource
     }
 
     /// The settings of the client that made the call.
@@ -361,60 +453,84 @@ impl History {
         &self.own[self.call(call).client]
     }
 
-    /// The notes on one call.
+    /// The notes on one call. The history must be [closed](Self::close).
     pub(super) fn of(&self, call: u16) -> impl Iterator<Item = &Note> {
-        let places = self.index[usize::from(call)].iter();
-        places.map(|place| &self.notes[*place])
+        let indices = &self.index[usize::from(call)];
+        indices.iter().map(|index| &self.notes[*index])
     }
 
-    /// All calls, by number.
+    /// All calls of the workload, with their numbers.
     pub(super) fn numbered(&self) -> impl Iterator<Item = (u16, &Call)> {
-        self.calls
+        (1..).zip(self.calls.iter().skip(1))
+    }
+
+    /// Whether the clock of any node was stepped forward at `since` or later.
+    pub(super) fn has_clock_moved(&self, since: Ms) -> bool {
+        self.notes
             .iter()
-            .enumerate()
-            .skip(1)
-            .map(|(number, call)| (number as u16, call))
+            .any(|note| matches!(note.what, What::ClockMoved(_)) && note.at >= since)
     }
 
     /// Builds the index. Call this when the run is over.
     pub(super) fn close(&mut self) {
         self.index = vec![Vec::new(); self.calls.len()];
-        for (place, note) in self.notes.iter().enumerate() {
+        for (index, note) in self.notes.iter().enumerate() {
             for call in note.what.calls() {
-                self.index[usize::from(call)].push(place);
+                self.index[usize::from(call)].push(index);
             }
         }
     }
 
     /// Describes how a violation came about: the events of its calls, and the faults in that time.
+    /// With `FULL` set, it lists all calls and all events up to the violation.
     pub(super) fn account(&self, violation: &Violation) -> String {
-        let Violation { calls, at, .. } = violation;
-        let first = |call: &u16| self.of(*call).next().map(|note| note.at);
-        let from = calls.iter().filter_map(first).min().unwrap_or(0);
-        let mut told = String::new();
-        // `FULL` prints all events, not only those of these calls.
-        let full = std::env::var("FULL").is_ok();
-        let from = if full { 0 } else { from };
-        let told_of: Vec<u16> = if full {
-            self.numbered().map(|(call, _)| call).collect()
+        let is_full = std::env::var("FULL").is_ok();
+        let mut account = String::new();
+
+        let listed_calls = if is_full {
+            self.numbered().map(|(number, _)| number).collect()
         } else {
-            calls.clone()
+            violation.calls.clone()
         };
-        for call in &told_of {
-            let own = self.own.get(self.call(*call).client);
-            let _ = writeln!(told, "  call {call}: {:?}, {own:?}", self.call(*call));
+        for number in listed_calls {
+            let call = self.call(number);
+            let settings = self.own.get(call.client);
+            let _ = writeln!(account, "  call {number}: {call:?}, {settings:?}");
         }
-        for Note { at: when, what } in &self.notes {
-            let about = what.calls();
-            let concerns = about.iter().any(|call| calls.contains(call))
-                || full
-                || matches!(what, What::Plays(_))
-                || matches!(what, What::Fault(_, on) if on.ends_with("in this run"))
-                || about.is_empty() && *when >= from;
-            if concerns && *when <= *at {
-                let _ = writeln!(told, "  {when:>6} ms {what:?}");
+
+        let first_notes = violation
+            .calls
+            .iter()
+            .filter_map(|call| self.of(*call).next());
+        let start = first_notes.map(|note| note.at).min().unwrap_or(0);
+        for note in &self.notes {
+            let is_listed = is_full || note.concerns(&violation.calls, start);
+            if is_listed && note.at <= violation.at {
+                let _ = writeln!(account, "  {:>6} ms {:?}", note.at, note.what);
             }
         }
-        told
+
+        account
+    }
+}
+
+impl Note {
+    /// Whether the note helps to explain what happened to `calls`, which began at `start`.
+    fn concerns(&self, calls: &[u16], start: Ms) -> bool {
+        let sets_the_scene = match &self.what {
+            What::Plays(_) => true,
+            What::Fault(_, target) => target.ends_with(WHOLE_RUN),
+            _ => false,
+        };
+        if sets_the_scene {
+            return true;
+        }
+
+        // An event of the world may have affected any call that was under way.
+        let subjects = self.what.calls();
+        if subjects.is_empty() {
+            return self.at >= start;
+        }
+        subjects.iter().any(|subject| calls.contains(subject))
     }
 }

@@ -15,8 +15,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-
-use super::world::Sim;
+use tokio::task::JoinHandle;
 
 /// One client's life.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +26,7 @@ pub(super) struct Life(Arc<Mutex<State>>);
 pub(super) enum Part {
     /// The client's background tasks.
     Own,
+    /// The tasks that call the library.
     Callers,
     /// The tasks that await `lost()`, on yet another runtime.
     Watchers,
@@ -34,61 +34,74 @@ pub(super) enum Part {
 
 #[derive(Debug, Default)]
 struct State {
-    paused: bool,
-    own_starved: bool,
-    callers_starved: bool,
-    dead: bool,
-    gates: u64,
+    is_paused: bool,
+    is_own_starved: bool,
+    are_callers_starved: bool,
+    is_dead: bool,
+    last_gate_id: u64,
+    /// By the id of its gate: the waker of each task.
     wakers: BTreeMap<u64, Waker>,
 }
 
 impl Life {
-    pub(super) fn pause(&self, paused: bool) {
+    /// Stops or resumes polling all of the client's tasks.
+    pub(super) fn set_paused(&self, is_paused: bool) {
         let mut state = self.state();
-        state.paused = paused;
-        state.wake();
+        state.is_paused = is_paused;
+        state.wake_all();
     }
 
     /// Stops or resumes polling `part`.
-    pub(super) fn starve(&self, part: Part, starved: bool) {
+    pub(super) fn set_starved(&self, part: Part, is_starved: bool) {
         let mut state = self.state();
         match part {
-            Part::Own => state.own_starved = starved,
-            Part::Callers => state.callers_starved = starved,
+            Part::Own => state.is_own_starved = is_starved,
+            Part::Callers => state.are_callers_starved = is_starved,
             Part::Watchers => {}
         }
-        state.wake();
+        state.wake_all();
+    }
+
+    /// Kills the client. Each of its tasks is dropped instead of being polled again.
+    pub(super) fn end(&self) {
+        let mut state = self.state();
+        state.is_dead = true;
+        state.wake_all();
+    }
+
+    pub(super) fn is_dead(&self) -> bool {
+        self.state().is_dead
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.state().is_paused
     }
 
     pub(super) fn is_starved(&self) -> bool {
         let state = self.state();
-        state.own_starved || state.callers_starved
+        state.is_own_starved || state.are_callers_starved
     }
 
-    pub(super) fn end(&self) {
-        let mut state = self.state();
-        state.dead = true;
-        state.wake();
-    }
-
-    pub(super) fn is_dead(&self) -> bool {
-        self.state().dead
-    }
-
-    pub(super) fn is_paused(&self) -> bool {
-        self.state().paused
-    }
-
-    /// Wraps a task of this client.
+    /// Wraps a task, so that it is polled only while this part of the client runs.
     pub(super) fn gate(&self, part: Part, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         let mut state = self.state();
-        state.gates += 1;
+        state.last_gate_id += 1;
+
         Box::pin(Gate {
             life: self.clone(),
             part,
-            place: state.gates,
+            id: state.last_gate_id,
             task: Some(task),
         })
+    }
+
+    /// Spawns a task in this part of the client.
+    pub(super) fn spawn(
+        &self,
+        part: Part,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
+        tokio::spawn(self.gate(part, Box::pin(task)))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -104,26 +117,36 @@ impl PartialEq for Life {
 
 impl State {
     fn stands_still(&self, part: Part) -> bool {
-        self.paused
-            || match part {
-                Part::Own => self.own_starved,
-                Part::Callers => self.callers_starved,
-                Part::Watchers => false,
-            }
+        let is_starved = match part {
+            Part::Own => self.is_own_starved,
+            Part::Callers => self.are_callers_starved,
+            Part::Watchers => false,
+        };
+        self.is_paused || is_starved
     }
 
-    fn wake(&mut self) {
+    fn register(&mut self, gate_id: u64, waker: &Waker) {
+        let known = self.wakers.get(&gate_id);
+        if known.is_none_or(|known| !known.will_wake(waker)) {
+            self.wakers.insert(gate_id, waker.clone());
+        }
+    }
+
+    /// Wakes every task, so that its gate sees a change of the state.
+    fn wake_all(&mut self) {
         for waker in std::mem::take(&mut self.wakers).into_values() {
             waker.wake();
         }
     }
 }
 
+type Observer = Box<dyn Fn(&Life)>;
+
 thread_local! {
     /// The client whose task is being polled.
     static CURRENT: RefCell<Option<Life>> = const { RefCell::new(None) };
-    /// The world that observes each step of a client's background task.
-    pub(super) static WATCHER: RefCell<Option<Sim>> = const { RefCell::new(None) };
+    /// Is called after each poll of a client's background task.
+    pub(super) static AFTER_STEP: RefCell<Option<Observer>> = const { RefCell::new(None) };
 }
 
 /// Makes each task spawned on this thread belong to the client that spawned it.
@@ -137,66 +160,72 @@ pub(super) fn follow_spawns() {
 /// Runs `act` on behalf of `life`.
 pub(super) fn within<T>(life: &Life, act: impl FnOnce() -> T) -> T {
     let before = CURRENT.replace(Some(life.clone()));
-    let done = act();
+    let outcome = act();
     CURRENT.set(before);
-    done
+    outcome
 }
 
+/// A task of a client, which is polled only while its part of the client runs.
 struct Gate {
     life: Life,
     part: Part,
-    place: u64,
+    id: u64,
+    /// `None` once the task has finished or has been killed.
     task: Option<BoxFuture<'static, ()>>,
+}
+
+impl Gate {
+    fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(task) = &mut self.task else {
+            return Poll::Ready(());
+        };
+
+        let poll = || within(&self.life, || task.as_mut().poll(cx));
+        catch_unwind(AssertUnwindSafe(poll)).unwrap_or_else(|panic| {
+            // The thread goes on to other tasks, which do not belong to this client.
+            CURRENT.set(None);
+            resume_unwind(panic)
+        })
+    }
 }
 
 impl Future for Gate {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let (dead, still) = {
-            let mut state = self.life.state();
-            let waker = cx.waker();
-            let known = state.wakers.get(&self.place);
-            if known.is_none_or(|known| !known.will_wake(waker)) {
-                state.wakers.insert(self.place, waker.clone());
-            }
-            (state.dead, state.stands_still(self.part))
-        };
         let life = self.life.clone();
-        if dead {
+        life.state().register(self.id, cx.waker());
+
+        if life.is_dead() {
+            // Whatever the task spawns as it is dropped must die with the client, too.
             within(&life, || self.task = None);
             return Poll::Ready(());
         }
-        if still {
+        if life.state().stands_still(self.part) {
             return Poll::Pending;
         }
-        let Some(task) = self.task.as_mut() else {
-            return Poll::Ready(());
-        };
-        let done = catch_unwind(AssertUnwindSafe(|| {
-            within(&life, || task.as_mut().poll(cx))
-        }));
-        let done = done.unwrap_or_else(|panic| {
-            CURRENT.set(None);
-            resume_unwind(panic)
-        });
-        // Only this task handles replies and pushes, so only it makes a vote count.
+
+        let outcome = self.poll_task(cx);
+
+        // Only a background task handles replies and pushes, so only it makes a vote count.
         if self.part == Part::Own {
-            WATCHER.with_borrow(|sim| {
-                sim.iter().for_each(|sim| sim.look_at_connections(&life));
-                sim.iter().for_each(Sim::look_at_counts);
+            AFTER_STEP.with_borrow(|observer| {
+                if let Some(observe) = observer {
+                    observe(&life);
+                }
             });
         }
-        if done.is_ready() {
-            self.life.state().wakers.remove(&self.place);
+
+        if outcome.is_ready() {
+            life.state().wakers.remove(&self.id);
             self.task = None;
         }
-        done
+        outcome
     }
 }
 
 impl Drop for Gate {
     fn drop(&mut self) {
-        self.life.state().wakers.remove(&self.place);
+        self.life.state().wakers.remove(&self.id);
     }
 }

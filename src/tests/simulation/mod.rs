@@ -10,8 +10,8 @@
 //! records it, and `promises` validates the history. Three kinds of run use them:
 //!
 //! - `run`: independent servers under the faults of `chaos`, followed by `scenarios` that measure
-//!   time. `server`, `routes` and `whole` watch the servers' keys, and `faults` says which fault
-//!   voids which promise.
+//!   time. `observe`, `guards`, `whole` and `ending` compare the servers' keys with the promises,
+//!   and `faults` says which fault voids which promise.
 //! - `failovers`: replicated servers of each topology.
 //! - `processes`: real servers and real processes.
 
@@ -20,6 +20,7 @@
 
 mod chaos;
 mod count;
+mod ending;
 mod failovers;
 mod faults;
 mod guards;
@@ -44,11 +45,10 @@ use self::sweep::sweep;
 
 #[test]
 fn simulation_keeps_every_promise() {
-    let faults = faults::VOIDING
-        .iter()
-        .map(|fault| fault.name)
-        .chain(faults::HARMLESS.iter().copied());
-    let expected: Vec<_> = faults.chain(count::EXPECTED.iter().copied()).collect();
+    let mut expected: Vec<_> = faults::VOIDING.iter().map(|fault| fault.name).collect();
+    expected.extend(faults::HARMLESS);
+    expected.extend(count::EXPECTED);
+
     sweep(run::run, 120, &expected);
 }
 
@@ -61,9 +61,12 @@ fn simulation_of_failovers_keeps_one_holder_tokens_and_order() {
 fn simulation_replays_a_seed_exactly() {
     for run in [run::run, failovers::run] {
         for seed in 0..4 {
-            let history = || format!("{:#?}", run(seed).history);
+            let first = format!("{:#?}", run(seed).history);
+            let second = format!("{:#?}", run(seed).history);
+
+            // `assert_eq!` would print both histories in full.
             assert!(
-                history() == history(),
+                first == second,
                 "seed {seed} ran differently the second time"
             );
         }
@@ -73,9 +76,10 @@ fn simulation_replays_a_seed_exactly() {
 #[test]
 fn simulation_and_the_manual_have_the_same_table_of_faults() {
     let page = include_str!("../../docs/faults.md");
+    let table = faults::table();
+
     assert!(
-        page.contains(&faults::table()),
-        "src/docs/faults.md should have this table:\n\n{}",
-        faults::table()
+        page.contains(&table),
+        "src/docs/faults.md should have this table:\n\n{table}"
     );
 }

@@ -1,12 +1,22 @@
-//! Notes what each command has changed on an independent server.
+//! Reads the keys of an independent server after each call, and notes what has changed.
+//!
+//! Three promises show in a single such change:
+//!
+//! - S4: no command runs late or out of order, and none harms another request.
+//! - F4: a new request gets no vote past a live waiter.
+//! - L2: no vote outlasts its ttl.
 
-use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+    time::Duration,
+};
 
 use super::{
     count::{count, count_reply},
-    history::{Ms, Out, What},
+    history::{Ms, NOBODY, Out, What},
     routes::connections,
-    server::{Server, place_of},
+    server::{Place, Seen, resource_index},
     world::World,
 };
 use crate::{
@@ -14,319 +24,451 @@ use crate::{
     testing::{network::Exchange, resp::Response},
 };
 
-static STEPS: LazyLock<bool> = LazyLock::new(|| std::env::var("STEPS").is_ok());
+/// By how much a vote may outlast its ttl. Both the client and the node round the ttl up.
+const TTL_ROUNDING: Ms = 2;
+
+static PRINTS_STEPS: LazyLock<bool> = LazyLock::new(|| std::env::var("STEPS").is_ok());
 
 /// What the validators need to know of one command in a call.
-struct Asked<'a> {
+struct Command<'a> {
     key: &'a str,
     name: &'a str,
     id: &'a str,
-    /// Whether this is a first round.
-    is_first: bool,
+    is_first_round: bool,
 }
 
-/// The commands of a call of `scripts/batch.lua`; `None` for any other command.
-fn commands(words: &[String]) -> Option<Vec<Asked<'_>>> {
-    let [command, _, keys, rest @ ..] = words else {
+/// The commands in a call of `scripts/batch.lua`, which describes the format; `None` for any other
+/// call.
+fn parse_batch(words: &[String]) -> Option<Vec<Command<'_>>> {
+    /// The ticket is the fifth of a command's numbers, and is left off until the request has one.
+    const NUMBERS_WITH_TICKET: usize = 5;
+
+    let [verb, _script, key_count, rest @ ..] = words else {
         return None;
     };
-    let (keys, args) = rest.split_at_checked(keys.parse().ok()?)?;
-    let [_, counters, args @ ..] = args else {
+    if verb != "EVALSHA" {
+        return None;
+    }
+
+    let (keys, arguments) = rest.split_at_checked(key_count.parse().ok()?)?;
+    let [_deadline, counters, arguments @ ..] = arguments else {
         return None;
     };
-    let stride = match &**counters {
+    let keys_per_command = match counters.as_str() {
         "shared" => 3,
         "own" | "both" => 4,
         _ => return None,
     };
-    let asked = keys
-        .chunks(stride)
-        .zip(args.chunks(3))
-        .map(|(keys, args)| Asked {
+
+    let mut commands = Vec::new();
+    for (keys, arguments) in keys.chunks(keys_per_command).zip(arguments.chunks(3)) {
+        let [name, id, numbers] = arguments else {
+            panic!("a command has three arguments, not {arguments:?}");
+        };
+        let is_release = name == "release" || name == "unlock";
+        let has_ticket = numbers.split_whitespace().count() >= NUMBERS_WITH_TICKET;
+        commands.push(Command {
             key: &keys[0],
-            name: &args[0],
-            id: &args[1],
-            is_first: !["release", "unlock"].contains(&&*args[0])
-                && args[2].split_whitespace().count() < 5,
+            name,
+            id,
+            is_first_round: !is_release && !has_ticket,
         });
-    (command == "EVALSHA").then(|| asked.collect())
+    }
+    Some(commands)
+}
+
+/// The calls that have a command for one resource in a batch, and whether it is their first round.
+type Callers = BTreeMap<u16, bool>;
+
+/// The state of a resource on a node, before and after a batch or a loss of data.
+struct Change<'a> {
+    node: usize,
+    resource: usize,
+    /// The calls whose commands have run; empty if the node has lost data.
+    callers: &'a [u16],
+    /// The node's clock, in milliseconds.
+    clock: u64,
+    old: Seen,
+    new: Seen,
+}
+
+impl Change<'_> {
+    fn is_loss_of_data(&self) -> bool {
+        self.callers.is_empty()
+    }
 }
 
 impl World {
     /// Notes what a command has done to an independent server. May refuse `HELLO`, as some proxies
     /// do.
-    pub(super) fn observe(&mut self, exchange: &Exchange, reply: &mut Response) {
-        let (
-            &Exchange {
-                host: client,
-                server: node,
-                sent,
-                ..
-            },
-            now,
-        ) = (exchange, self.now());
+    pub(super) fn observe(&mut self, exchange: &Exchange, response: &mut Response) {
+        let client = exchange.host;
+        let node = exchange.server;
         if exchange.words[0] == "HELLO" {
-            let route = &mut self.routes[client][node];
-            route.has_pushes ^= route.connected > 0 && self.rng.is(5);
-            if !route.has_pushes {
-                *reply = Err("ERR unknown command".to_owned());
-            }
+            self.answer_hello(client, node, response);
         }
-        let (Some(asked), Ok(reply)) = (commands(&exchange.words), &reply) else {
+
+        let Some(commands) = parse_batch(&exchange.words) else {
             return;
         };
-        let cost = Duration::from_micros(asked.len() as u64 * self.servers[node].cost);
-        if !cost.is_zero() {
-            // Timers count whole milliseconds, so the server may have been free for most of the
-            // last one.
-            let earliest = Duration::from_millis(now - 1);
-            self.servers[node].change(|it| it.busy_until = it.busy_until.max(earliest) + cost);
+        let Ok(reply) = response else {
+            return;
+        };
+        self.keep_busy(node, commands.len());
+
+        let first_new_note = self.history.notes.len();
+        for (resource, callers) in self.read_replies(exchange, &commands, reply.clone()) {
+            self.look_for_newcomers(node, resource, &callers);
         }
-        let (_, answers) = codec::envelope(reply.clone()).expect("a reply of the right shape");
+        self.check_deadline(exchange, first_new_note);
+    }
+
+    /// Refuses `HELLO` on a route that has no pushes. Now and then a reconnect changes that.
+    fn answer_hello(&mut self, client: usize, node: usize, response: &mut Response) {
+        let route = &mut self.routes[client][node];
+        let is_reconnect = route.session_changed_at > 0;
+        if is_reconnect && self.rng.is(5) {
+            route.has_pushes = !route.has_pushes;
+        }
+
+        if !route.has_pushes {
+            *response = Err("ERR unknown command".to_owned());
+        }
+    }
+
+    /// Makes a node spend the time that `commands` take, before it runs anything else.
+    fn keep_busy(&self, node: usize, commands: usize) {
+        let server = &self.servers[node];
+        let cost = Duration::from_micros(commands as u64 * server.micros_per_command);
+        if cost.is_zero() {
+            return;
+        }
+
+        // Timers count whole milliseconds, so the server may have been free for most of the last
+        // one.
+        let earliest = Duration::from_millis(self.now() - 1);
+        server.change(|server| server.busy_until = server.busy_until.max(earliest) + cost);
+    }
+
+    /// Counts the replies to a batch, and checks the order of its commands. Returns the calls whose
+    /// commands have run, by resource.
+    fn read_replies(
+        &mut self,
+        exchange: &Exchange,
+        commands: &[Command<'_>],
+        reply: redis::Value,
+    ) -> BTreeMap<usize, Callers> {
+        let (_, answers) = codec::envelope(reply).expect("a reply of the right shape");
         match answers.len() {
             0 => count("late request refused"),
             1 => {}
             _ => count("batch of several"),
         }
-        let (replies, before) = (codec::replies(&answers), self.history.notes.len());
-        // By resource: the calls in this batch, and whether each is a newcomer.
-        let mut callers: BTreeMap<usize, BTreeMap<u16, bool>> = BTreeMap::new();
-        for (
-            Asked {
-                key,
-                name,
-                id,
-                is_first,
-            },
-            reply,
-        ) in asked.into_iter().zip(replies)
-        {
-            let resource = place_of(key);
-            let call = self.history.owner(id, resource).unwrap_or(0);
-            if *STEPS {
+
+        let mut callers: BTreeMap<usize, Callers> = BTreeMap::new();
+        for (command, reply) in commands.iter().zip(codec::replies(&answers)) {
+            let resource = resource_index(command.key);
+            let call = self.history.owner(command.id, resource).unwrap_or(NOBODY);
+            if *PRINTS_STEPS {
                 println!(
-                    "{now:>6} ms node {node}, call {call} ({}): {name} -> {reply:?}",
-                    &id[..4]
+                    "{:>6} ms node {}, call {call} ({}): {} -> {reply:?}",
+                    self.now(),
+                    exchange.server,
+                    &command.id[..4],
+                    command.name
                 );
             }
-            count_reply(name, &reply.expect("a command that does not fail"));
-            if self.servers[node].last_run.insert(id.into(), sent) > Some(sent) {
-                self.broken(
-                    "S4",
-                    &[call],
-                    format!("a command ran on node {node} after a later one (R1)"),
-                );
-            }
-            callers.entry(resource).or_default().insert(call, is_first);
+
+            count_reply(command.name, &reply.expect("a command that does not fail"));
+            self.check_order(exchange, command.id, call);
+            callers
+                .entry(resource)
+                .or_default()
+                .insert(call, command.is_first_round);
         }
-        for (resource, callers) in callers {
-            self.watch(node, resource, &callers);
-        }
-        let took = now - sent.as_millis() as Ms;
-        let gives = |note: &super::history::Note| match note.what {
-            What::Votes { call, .. } | What::Queues { call, .. } => Some(call),
-            _ => None,
-        };
-        if took > 2 * self.history.own[client].node_timeout
-            && let Some(call) = self.history.notes[before..].iter().find_map(gives)
-        {
-            self.broken(
-                "S4",
-                &[call],
-                format!("node {node} obeyed a command after {took} ms"),
-            );
+        callers
+    }
+
+    /// S4: the commands of the request `id` run in the order in which they were sent (R1).
+    fn check_order(&mut self, exchange: &Exchange, id: &str, call: u16) {
+        let node = exchange.server;
+        let previous = self.servers[node].last_run.insert(id.into(), exchange.sent);
+
+        if previous.is_some_and(|previous| previous > exchange.sent) {
+            let what = format!("a command ran on node {node} after a later one (R1)");
+            self.broken("S4", &[call], what);
         }
     }
 
-    /// Notes what `callers` have done to a resource, and whether a newcomer got a vote past a live
-    /// waiter.
-    fn watch(&mut self, node: usize, resource: usize, callers: &BTreeMap<u16, bool>) {
-        let (server, now) = (&self.servers[node], self.now());
-        let before: Vec<u16> = server.live_waiters(resource, now).collect();
-        let is_new = |call: &u16| {
-            callers[call] && !before.contains(call) && !server.has_key(resource, *call, now)
-        };
-        let newcomers: Vec<u16> = callers.keys().copied().filter(is_new).collect();
-        self.look(node, resource, &callers.keys().copied().collect::<Vec<_>>());
+    /// S4: a batch that arrives long after its deadline creates no vote and no place (R1). Its
+    /// effects are the notes from `first_note` on.
+    fn check_deadline(&mut self, exchange: &Exchange, first_note: usize) {
+        // The deadline is on the node's clock, which the client knows only roughly.
+        let latest = 2 * self.history.own[exchange.host].node_timeout;
+        let took = self.now() - exchange.sent.as_millis() as Ms;
+        if took <= latest {
+            return;
+        }
+
+        let mut effects = self.history.notes[first_note..].iter();
+        let served_call = effects.find_map(|note| match note.what {
+            What::Votes { call, .. } | What::Queues { call, .. } => Some(call),
+            _ => None,
+        });
+        if let Some(call) = served_call {
+            let what = format!("node {} obeyed a command after {took} ms", exchange.server);
+            self.broken("S4", &[call], what);
+        }
+    }
+
+    /// Notes what `callers` have done to a resource, and checks that no newcomer among them got a
+    /// vote past a live waiter (F4).
+    fn look_for_newcomers(&mut self, node: usize, resource: usize, callers: &Callers) {
+        let now = self.now();
+        let server = &self.servers[node];
+        let waiters_before: BTreeSet<u16> = server.waiters(resource, now).collect();
+
+        let mut newcomers = Vec::new();
+        for (&call, &is_first_round) in callers {
+            let is_known = waiters_before.contains(&call) || server.has_key(resource, call, now);
+            if is_first_round && !is_known {
+                newcomers.push(call);
+            }
+        }
+
+        let calls: Vec<u16> = callers.keys().copied().collect();
+        self.look(node, resource, &calls);
+
+        // Only the state after the whole batch is seen, so a waiter with a command in it is exempt.
+        let has_waited_throughout =
+            |waiter: &u16| waiters_before.contains(waiter) && !callers.contains_key(waiter);
         for call in newcomers {
             let server = &self.servers[node];
-            let waited = |other: &u16| before.contains(other) && !callers.contains_key(other);
-            let past = server.live_waiters(resource, now).find(waited);
-            if let Some(past) = past.filter(|_| server.has_key(resource, call, now)) {
-                self.broken(
-                    "F4",
-                    &[call, past],
-                    format!("node {node} voted for the newcomer {call} past {past}"),
-                );
+            if !server.has_key(resource, call, now) {
+                continue;
             }
+
+            let passed = server.waiters(resource, now).find(has_waited_throughout);
+            if let Some(passed) = passed {
+                let what = format!("node {node} voted for the newcomer {call} past {passed}");
+                self.broken("F4", &[call, passed], what);
+            }
+        }
+    }
+
+    /// Notes a node's state after a restart or a flush.
+    pub(super) fn look_after_loss(&mut self, node: usize) {
+        let resources: Vec<usize> = self.servers[node].seen.keys().copied().collect();
+        for resource in resources {
+            self.look(node, resource, &[]);
         }
     }
 
     /// Notes what `callers` have changed for a resource on a node. `callers` is empty if the node
     /// lost data.
     pub(super) fn look(&mut self, node: usize, resource: usize, callers: &[u16]) {
-        let (now, by) = (self.now(), callers.first().copied());
+        let now = self.now();
         let server = &mut self.servers[node];
-        let (millis, new) = (server.millis(now), server.see(&self.history, resource, now));
-        let old = server
-            .seen
-            .insert(resource, new.clone())
-            .unwrap_or_default();
-        let up_since = server.started;
-        let mut notes = Vec::new();
-        let stands = |call: u16| new.votes.contains_key(&call) || new.queued.contains_key(&call);
-        let harmed = |by, whom, how: &str| {
-            What::Broken(
-                "S4",
-                vec![by, whom],
-                format!("call {by} harmed {whom} on node {node}: {how}"),
-            )
+        let new = server.read_keys(&self.history, resource, now);
+        let old = server.seen.insert(resource, new.clone());
+        let change = Change {
+            node,
+            resource,
+            callers,
+            clock: server.millis(now),
+            old: old.unwrap_or_default(),
+            new,
         };
-        let mut gone = |server: &mut Server, call: u16, until: u64, vote: bool| {
-            let why = match by {
-                None => {
-                    if vote {
-                        server.loses(resource, call, until);
-                    }
-                    Some(Out::Forgot)
-                }
-                _ if callers.contains(&call) => Some(Out::Own),
-                _ if until <= millis => Some(Out::Expired {
-                    vote,
-                    ago: millis - until,
-                    healthy: 0,
-                }),
-                // An odd expiry says that the client listens.
-                _ if !vote
-                    && until % 2 == 1
-                    && connections(
-                        &mut self.network.state(),
-                        self.history.call(call).client,
-                        node,
-                    )
-                    .all(|connection| connection.channel.is_none()) =>
-                {
-                    count("waiter removed for not listening");
-                    Some(Out::Unheard)
-                }
-                Some(by) => {
-                    let how = if vote {
-                        "took its vote"
-                    } else {
-                        "threw it out of the queue"
-                    };
-                    notes.push(harmed(by, call, how));
-                    None
-                }
-            };
-            notes.extend(why.map(|why| What::Out { call, node, why }));
-        };
-        for (&call, &(until, _)) in old
-            .votes
-            .iter()
-            .filter(|(it, _)| !new.votes.contains_key(it))
-        {
-            if !stands(call) {
-                gone(server, call, until, true);
-            } else if by.is_none() {
-                server.loses(resource, call, until);
+
+        // A place may have expired before its waiter came back, and the waiters behind it may have
+        // passed in between. The same goes for a vote. Both are noted as an end and a new
+        // beginning.
+        let revived_places = revived_places(&change);
+        for &call in revived_places.iter().rev() {
+            let expiry = change.old.places[&call].expiry;
+            self.note_expired(&change, call, expiry, false);
+        }
+        for (&call, vote) in change.old.votes.iter().rev() {
+            if vote.expiry <= change.clock && change.new.contains(call) {
+                self.note_expired(&change, call, vote.expiry, true);
             }
         }
-        for (call, (_, end)) in &old.queued {
-            if !stands(*call) && !old.votes.contains_key(call) {
-                gone(server, *call, *end, false);
+
+        self.note_removed_votes(&change);
+        self.note_removed_places(&change);
+        self.note_current_votes(&change);
+        self.note_new_tickets(&change);
+
+        for call in revived_places {
+            let ticket = change.new.places[&call].ticket;
+            self.note(What::Queues { call, node, ticket });
+        }
+    }
+
+    /// Notes why each vote that the node no longer has is gone.
+    fn note_removed_votes(&mut self, change: &Change<'_>) {
+        let node = change.node;
+
+        for (&call, vote) in &change.old.votes {
+            if change.new.votes.contains_key(&call) {
+                continue;
+            }
+            if change.is_loss_of_data() {
+                self.servers[node].note_lost_vote(change.resource, call, vote.expiry);
+            }
+            // The call is still on the node, as a waiter.
+            if change.new.contains(call) {
+                continue;
+            }
+
+            match self.innocent_cause(change, call, vote.expiry, true) {
+                Some(why) => self.note(What::Out { call, node, why }),
+                None => self.report_harm(change, call, "took its vote"),
             }
         }
-        for (&call, &(until, _)) in &new.votes {
-            let before = old.votes.get(&call).map(|(until, _)| *until);
-            let ttl = self.history.calls[usize::from(call)].longest;
-            let left = until.saturating_sub(millis);
-            let grown = by.is_some() && before.is_none_or(|before| before < until);
-            // Both the client and the node round the ttl up.
-            if grown && left > ttl + 2 && call != 0 {
-                let what = format!("node {node} gave a vote of {left} ms, for a ttl of {ttl}");
-                notes.push(What::Broken("L2", vec![call], what));
+    }
+
+    /// Notes why each waiter that the node no longer has is gone.
+    fn note_removed_places(&mut self, change: &Change<'_>) {
+        let node = change.node;
+
+        for (&call, place) in &change.old.places {
+            if change.new.contains(call) || change.old.votes.contains_key(&call) {
+                continue;
             }
-            let same = before.filter(|until| *until > millis);
-            if same.is_none() {
-                notes.push(What::Votes {
+
+            if let Some(why) = self.innocent_cause(change, call, place.expiry, false) {
+                self.note(What::Out { call, node, why });
+            } else if self.has_stopped_listening(call, node, place) {
+                count("waiter removed for not listening");
+                let why = Out::Unheard;
+                self.note(What::Out { call, node, why });
+            } else {
+                self.report_harm(change, call, "threw it out of the queue");
+            }
+        }
+    }
+
+    /// Why a vote or a place of `call` is gone, unless another request has removed it.
+    fn innocent_cause(
+        &self,
+        change: &Change<'_>,
+        call: u16,
+        expiry: u64,
+        is_vote: bool,
+    ) -> Option<Out> {
+        if change.is_loss_of_data() {
+            return Some(Out::Forgot);
+        }
+        if change.callers.contains(&call) {
+            return Some(Out::Own);
+        }
+        if expiry <= change.clock {
+            return Some(self.expired(change, call, expiry, is_vote));
+        }
+        None
+    }
+
+    /// Excuses the removal of a place: its client claimed to be subscribed, which an odd expiry
+    /// says, and no longer is (R4).
+    fn has_stopped_listening(&self, call: u16, node: usize, place: &Place) -> bool {
+        if place.expiry.is_multiple_of(2) {
+            return false;
+        }
+
+        let client = self.history.call(call).client;
+        let mut state = self.network.state();
+        connections(&mut state, client, node).all(|connection| connection.channel.is_none())
+    }
+
+    /// Notes the votes that have begun, and checks how long each vote lasts (L2, S4).
+    fn note_current_votes(&mut self, change: &Change<'_>) {
+        let node = change.node;
+
+        for (&call, vote) in &change.new.votes {
+            let old_expiry = change.old.votes.get(&call).map(|old| old.expiry);
+            let has_grown = old_expiry.is_none_or(|old_expiry| old_expiry < vote.expiry);
+            if has_grown && !change.is_loss_of_data() {
+                self.check_ttl(change, call, vote.expiry);
+            }
+
+            let Some(old_expiry) = old_expiry.filter(|expiry| *expiry > change.clock) else {
+                let up_since = self.servers[node].started;
+                self.note(What::Votes {
                     call,
                     node,
                     up_since,
                 });
-            }
-            if let Some(ended) = same
-                && until < ended
-            {
-                match by {
-                    None => server.loses(resource, call, ended),
-                    Some(by) if !callers.contains(&call) => {
-                        let how = "shortened its lease";
-                        notes.push(harmed(by, call, how));
-                    }
-                    Some(_) => {}
-                }
-            }
-        }
-        for (call, (ticket, _)) in &new.queued {
-            if old
-                .queued
-                .get(call)
-                .is_none_or(|(before, _)| before != ticket)
-            {
-                notes.push(What::Queues {
-                    call: *call,
-                    node,
-                    ticket: *ticket,
-                });
-            }
-        }
-        // A vote may have expired before it was given again.
-        let expired = old.votes.iter().filter(|(_, (until, _))| *until <= millis);
-        for (&call, &(until, _)) in expired.filter(|(call, _)| stands(**call)) {
-            let why = Out::Expired {
-                vote: true,
-                ago: millis - until,
-                healthy: 0,
+                continue;
             };
-            notes.insert(0, What::Out { call, node, why });
-        }
-        // A place may also have expired before its waiter came back. The waiters behind it may have
-        // passed in between.
-        let expired = old.queued.iter().filter(|(_, (_, until))| *until <= millis);
-        for (&call, &(_, until)) in expired {
-            if let Some(&(ticket, _)) = new
-                .queued
-                .get(&call)
-                .filter(|(_, now_until)| *now_until > until)
-            {
-                let why = Out::Expired {
-                    vote: false,
-                    ago: millis - until,
-                    healthy: 0,
-                };
-                notes.insert(0, What::Out { call, node, why });
-                notes.push(What::Queues { call, node, ticket });
+
+            let has_shrunk = vote.expiry < old_expiry;
+            if has_shrunk && change.is_loss_of_data() {
+                self.servers[node].note_lost_vote(change.resource, call, old_expiry);
+            } else if has_shrunk && !change.callers.contains(&call) {
+                self.report_harm(change, call, "shortened its lease");
             }
-        }
-        for mut note in notes {
-            if let What::Out {
-                call,
-                why: Out::Expired { healthy, .. },
-                ..
-            } = &mut note
-            {
-                *healthy = self.healthy_for(self.history.call(*call).client, node);
-            }
-            self.note(note);
         }
     }
 
-    /// Notes a node's state after a restart or a flush.
-    pub(super) fn look_at_all(&mut self, node: usize) {
-        let resources: Vec<usize> = self.servers[node].seen.keys().copied().collect();
-        for resource in resources {
-            self.look(node, resource, &[]);
+    /// L2: a vote lasts no longer than its ttl, so that a dead holder delays others by no more.
+    fn check_ttl(&mut self, change: &Change<'_>, call: u16, expiry: u64) {
+        let ttl = self.history.call(call).longest_ttl;
+        let left = expiry.saturating_sub(change.clock);
+
+        if call != NOBODY && left > ttl + TTL_ROUNDING {
+            let node = change.node;
+            let what = format!("node {node} gave a vote of {left} ms, for a ttl of {ttl}");
+            self.broken("L2", &[call], what);
         }
     }
+
+    /// Notes the waiters that have joined the queue, or have got another ticket.
+    fn note_new_tickets(&mut self, change: &Change<'_>) {
+        let node = change.node;
+
+        for (&call, &Place { ticket, .. }) in &change.new.places {
+            let old_place = change.old.places.get(&call);
+            if old_place.is_none_or(|old| old.ticket != ticket) {
+                self.note(What::Queues { call, node, ticket });
+            }
+        }
+    }
+
+    fn note_expired(&mut self, change: &Change<'_>, call: u16, expiry: u64, is_vote: bool) {
+        let node = change.node;
+        let why = self.expired(change, call, expiry, is_vote);
+        self.note(What::Out { call, node, why });
+    }
+
+    fn expired(&self, change: &Change<'_>, call: u16, expiry: u64, is_vote: bool) -> Out {
+        let client = self.history.call(call).client;
+        Out::Expired {
+            vote: is_vote,
+            ago: change.clock - expiry,
+            healthy: self.healthy_for(client, change.node),
+        }
+    }
+
+    /// S4: reports that a batch has harmed `victim`. The report blames the batch's first caller.
+    fn report_harm(&mut self, change: &Change<'_>, victim: u16, how: &str) {
+        let culprit = change.callers[0];
+        let node = change.node;
+        let what = format!("call {culprit} harmed {victim} on node {node}: {how}");
+        self.broken("S4", &[culprit, victim], what);
+    }
+}
+
+/// The calls whose places had expired, and have been refreshed since.
+fn revived_places(change: &Change<'_>) -> Vec<u16> {
+    let mut calls = Vec::new();
+    for (call, old) in &change.old.places {
+        if let Some(new) = change.new.places.get(call)
+            && old.expiry <= change.clock
+            && new.expiry > old.expiry
+        {
+            calls.push(*call);
+        }
+    }
+    calls
 }

@@ -1,28 +1,42 @@
 //! One run: builds a world and its clients from a seed, plays it, and returns the outcome.
+//!
+//! A run has three acts. First the workers make random calls under random faults. Then the faults
+//! heal, and some scenarios are played. Finally all clients shut down.
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 
 pub(super) use super::stage::{Process, start_client};
 use super::{
-    chaos::{self, CLOCKS_APART},
+    chaos::{self, USUAL_SKEW},
     count::{self, Counts},
+    ending::{self, SHUTDOWN_ENDS_WITHIN},
     faults::{self, ONE_MORE, OTHER_LISTS, RATE},
-    history::{History, Ms, Note, Settings, Violation, What},
+    history::{History, Ms, NOBODY, Settings, Violation, WHOLE_RUN},
     life::{self, Part},
     promises,
     rng::{self, SeededRng},
     routes, scenarios,
     server::Server,
     stage::Stage,
-    work::{Cut, LeakedFutures, Worker},
+    work::{Cut, LeakedFutures, Mix, UNLIMITED, Worker},
     world::Sim,
 };
 use crate::{FifoRedlock, testing::network::Network};
 
 /// When the clients start: the nodes are long past their grace.
-const START: Ms = 40_000;
+const START: Duration = Duration::from_secs(40);
+
+/// By how many millionths a node's clock may be fast or slow. Two clocks then differ in speed by
+/// less than the 1 % that the guarantees assume.
+const TOLERATED_DRIFT: u64 = 4_500;
+
+/// The same for the fault [`RATE`].
+const EXCESSIVE_DRIFT: u64 = 80_000;
 
 /// The result of a run.
 #[derive(Debug)]
@@ -34,27 +48,42 @@ pub(super) struct Outcome {
     pub(super) beyond: Option<&'static str>,
 }
 
+/// What kind of run a seed stands for.
+#[derive(Clone, Copy)]
+struct Plan {
+    /// The one fault that voids promises.
+    voiding: Option<&'static str>,
+    lists: Lists,
+    percent_readers: u64,
+    /// The scenario that `SCENARIO` names. It is looked up at the start, so that a wrong name also
+    /// fails a run that plays no scenario.
+    scenario: Option<&'static str>,
+}
+
+/// How the clients' lists of nodes compare.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lists {
+    Same,
+    /// Every other client lacks the same node, as during a rollout.
+    OneMore,
+    /// Each client lacks a different node.
+    Different,
+}
+
 /// Runs `seed` from beginning to end.
 pub(super) fn run(seed: u64) -> Outcome {
     let mut rng = SeededRng::new(seed);
-    let voiding = faults::VOIDING.iter().map(|fault| fault.name);
-    let voiding: Vec<_> = voiding.filter(|fault| *fault != OTHER_LISTS).collect();
-    let beyond = rng.is(25).then(|| rng.pick(&voiding));
-    // A separate generator keeps this choice from changing the other runs.
-    let lists = match SeededRng::new(!seed).below(100) {
-        0..6 if beyond.is_none() => Some(ONE_MORE),
-        6..9 => Some(OTHER_LISTS),
-        _ => None,
-    };
-    let beyond = lists.filter(|lists| *lists == OTHER_LISTS).or(beyond);
-    let readers = SeededRng::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
-    let history = in_virtual_time(seed, play(rng, beyond, lists, readers));
-    let violations = promises::violations(&history).filter(|it| is_checked(it.promise, beyond));
+    let plan = Plan::draw(seed, &mut rng);
+    let history = in_virtual_time(seed, play(plan, rng));
+
+    let violations = promises::violations(&history)
+        .filter(|violation| faults::holds(violation.promise, plan.voiding))
+        .collect();
     Outcome {
-        violations: violations.collect(),
         history,
         counts: count::take(),
-        beyond,
+        violations,
+        beyond: plan.voiding,
     }
 }
 
@@ -62,245 +91,337 @@ pub(super) fn run(seed: u64) -> Outcome {
 pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) -> History {
     rng::seed_uuids(seed);
     life::follow_spawns();
+    // An earlier run on this thread may have panicked, and left its counts.
     count::take();
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .expect("a runtime");
     let mut history = runtime.block_on(play);
+
     history.close();
     history
 }
 
-async fn play(
-    mut rng: SeededRng,
-    beyond: Option<&'static str>,
-    lists: Option<&'static str>,
-    readers: u64,
-) -> History {
-    let nodes = if rng.is(6) {
-        1
-    } else {
-        rng.pick(&[3, 3, 3, 5])
-    };
-    let nodes = match lists {
-        Some(ONE_MORE) => rng.pick(&[3, 4, 5]),
-        Some(_) => 4,
-        None => nodes,
-    };
-    let ephemeral = rng.pick(&[600, 900, 1500]);
-    // In some runs the clocks do not drift, so that a drift factor of zero is correct.
-    let rates = match beyond {
-        Some(RATE) => 80_000,
-        _ => rng.pick(&[0, 4_500, 4_500]),
-    };
-    let settings = Settings {
-        nodes,
-        lacks: None,
-        // The smallest quorum of any client.
-        quorum: (nodes - usize::from(lists.is_some())) / 2 + 1,
-        ephemeral,
-        node_timeout: rng.pick(&[60, 120, 250]),
-        poll: rng.pick(&[40, 100, 200]),
-        grace: rng.pick(&[1100, 1500, 3000, 6000, 12_000, 12_000]),
-        drift: 10,
-        delay: rng.pick(&[1, 2, 2, 5, 5, 10]),
-        room: rng.pick(&[1, 2, 64, 64, 64]),
-        polled: 0,
-        retry: 50,
-        attempts: 1,
-    };
+/// Sets the stage, plays the three acts, and returns what happened.
+async fn play(plan: Plan, mut rng: SeededRng) -> History {
+    let nodes = plan.draw_node_count(&mut rng);
+    let ephemeral_ttl = rng.pick(&[600, 900, 1500]);
+    let max_drift = plan.draw_max_drift(&mut rng);
+    let settings = plan.draw_base_settings(nodes, ephemeral_ttl, &mut rng);
+
     // A quiet run has no node or network faults, so the promises about healthy nodes are checked
     // throughout.
-    let quiet = beyond.is_none() && rng.is(30);
-    let apart = if rng.is(80) {
-        settings.clocks_apart().max(CLOCKS_APART)
-    } else {
-        CLOCKS_APART
-    };
-    let network = Network::new();
-    let servers = (0..nodes)
-        .map(|_| {
-            let rate = rng.below(2 * rates + 1) as i64 - rates as i64;
-            let apart = 1000 * apart;
-            Server::new(
-                &network,
-                rate,
-                rng.below(apart + 1) as i64 - apart as i64 / 2,
-            )
-        })
-        .collect();
-    let stage = Stage {
-        sim: Sim::new(&network, rng.fork(), settings.clone(), servers),
-        sound: routes::link((
-            rng.pick(&[0, 1, settings.delay]).min(settings.delay),
-            settings.delay,
-        )),
-        settings,
-        readers,
-    };
-    let sim = &stage.sim;
-    life::WATCHER.set(Some(sim.clone()));
-    let observer = sim.clone();
-    *network.tap.lock().unwrap() = Some(Box::new(move |exchange, reply| {
-        observer.with(|it| it.observe(exchange, reply))
-    }));
-    let agenda = tokio::spawn(sim.clone().run());
-    let memory = tokio::spawn(chaos::remember(sim.clone()));
-    sleep(Duration::from_millis(START)).await;
+    let is_quiet = plan.voiding.is_none() && rng.is(30);
+    // A list of one or two nodes can spare none.
+    let can_spare_node = plan.shortest_list(nodes) > 2;
 
-    let patience = Some(rng.pick(&[10, 60]));
-    let processes = (0..rng.between(2, 4)).map(|client| {
-        let mut settings = stage.draw(&mut rng, rates == 0);
-        settings.lacks = match lists {
-            Some(ONE_MORE) => (client % 2 == 1).then_some(nodes / 2),
-            Some(_) => Some(client as usize % (nodes - 1)),
-            None => None,
-        };
-        settings.quorum = settings.listed() / 2 + 1;
-        stage.enter(settings, patience)
-    });
-    let mut processes: Vec<Process> = processes.collect();
+    let stage = set_stage(plan, settings, max_drift, &mut rng);
+    let sim = &stage.sim;
+    start_observing(sim);
+    let agenda = tokio::spawn(sim.clone().run());
+    let snapshots = tokio::spawn(chaos::take_snapshots(sim.clone()));
+    sleep(START).await;
+
+    // The first act: random calls under random faults.
+    let mut processes = add_clients(&stage, plan, &mut rng);
     let leaked = LeakedFutures::default();
     let end = sim.now() + rng.between(3000, 9000);
-    let resources = rng.between(1, 2);
-    // Some ttls exceed the grace.
-    let ttls = [100, 150, 400, 1000, 2500, 5000, 10_000];
-    let ttls: Vec<Ms> = ttls
-        .into_iter()
-        .filter(|ttl| *ttl <= 4 * stage.settings.grace)
-        .collect();
+    let mix = draw_mix(&stage, is_quiet, &mut rng);
+    let workers = spawn_workers(sim, &processes, &mix, &leaked, end, &mut rng);
+
+    plan.note_lasting_faults(sim);
+    if is_quiet && can_spare_node {
+        chaos::meddle(sim.clone(), rng.fork(), end).await;
+    } else {
+        chaos::inject(sim.clone(), rng.fork(), end, plan.voiding).await;
+    }
+    sim.with(chaos::heal);
+    ending::finish_workers(sim, workers).await;
+
+    // The second act. The scenarios need a minority to spare, and waiters that use all nodes. A
+    // waiter avoids a node whose clock is far ahead (R8).
+    let has_far_clock = sim.with(|world| world.history.has_clock_moved(0));
+    if plan.voiding.is_none() && plan.lists == Lists::Same && can_spare_node && !has_far_clock {
+        scenarios::run(&stage, plan.scenario, &mut rng, &mut processes).await;
+    }
+
+    // The third act: everything ends, and must leave nothing behind.
+    ending::shut_down(sim, &processes).await;
+    drop_clients(sim, processes, &leaked).await;
+    let time_to_expire = sim.with(|world| ending::time_to_expire(&world.history));
+    sleep(time_to_expire).await;
+    snapshots.abort();
+    ending::report_residue(sim).await;
+
+    take_history(sim, agenda).await
+}
+
+impl Plan {
+    fn draw(seed: u64, rng: &mut SeededRng) -> Self {
+        let mut voiding = None;
+        if rng.is(25) {
+            let names = faults::VOIDING.iter().map(|fault| fault.name);
+            let choices: Vec<_> = names.filter(|name| *name != OTHER_LISTS).collect();
+            voiding = Some(rng.pick(&choices));
+        }
+
+        // Separate generators keep these choices from changing the other runs.
+        let percent_readers = SeededRng::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
+        let lists = match SeededRng::new(!seed).below(100) {
+            0..6 if voiding.is_none() => Lists::OneMore,
+            6..9 => Lists::Different,
+            _ => Lists::Same,
+        };
+        if lists == Lists::Different {
+            voiding = Some(OTHER_LISTS);
+        }
+
+        Self {
+            voiding,
+            lists,
+            percent_readers,
+            scenario: scenarios::selected(),
+        }
+    }
+
+    fn draw_node_count(self, rng: &mut SeededRng) -> usize {
+        let usual = if rng.is(6) {
+            1
+        } else {
+            rng.pick(&[3, 3, 3, 5])
+        };
+
+        match self.lists {
+            Lists::Same => usual,
+            Lists::OneMore => rng.pick(&[3, 4, 5]),
+            Lists::Different => 4,
+        }
+    }
+
+    /// By how many millionths the clock of a node may be fast or slow.
+    fn draw_max_drift(self, rng: &mut SeededRng) -> u64 {
+        if self.voiding == Some(RATE) {
+            return EXCESSIVE_DRIFT;
+        }
+        // In some runs the clocks do not drift, so that a drift factor of zero is correct.
+        rng.pick(&[0, TOLERATED_DRIFT, TOLERATED_DRIFT])
+    }
+
+    /// The settings from which those of each client are derived.
+    fn draw_base_settings(self, nodes: usize, ephemeral_ttl: Ms, rng: &mut SeededRng) -> Settings {
+        Settings {
+            nodes,
+            unlisted_node: None,
+            // The smallest quorum of any client.
+            quorum: self.shortest_list(nodes) / 2 + 1,
+            ephemeral_ttl,
+            node_timeout: rng.pick(&[60, 120, 250]),
+            poll_interval: rng.pick(&[40, 100, 200]),
+            grace: rng.pick(&[1100, 1500, 3000, 6000, 12_000, 12_000]),
+            drift: 10,
+            delay: rng.pick(&[1, 2, 2, 5, 5, 10]),
+            queue_length: rng.pick(&[1, 2, 64, 64, 64]),
+            percent_without_pushes: 0,
+            retry_delay: 50,
+            retry_count: 1,
+        }
+    }
+
+    /// How many of the `nodes` are in the shortest list of any client.
+    fn shortest_list(self, nodes: usize) -> usize {
+        match self.lists {
+            Lists::Same => nodes,
+            Lists::OneMore | Lists::Different => nodes - 1,
+        }
+    }
+
+    /// The node that is not in the list of `client`.
+    fn unlisted_node(self, client: usize, nodes: usize) -> Option<usize> {
+        match self.lists {
+            Lists::Same => None,
+            Lists::OneMore => (client % 2 == 1).then_some(nodes / 2),
+            Lists::Different => Some(client % (nodes - 1)),
+        }
+    }
+
+    /// Notes the faults that concern the whole run, so that every account of it lists them.
+    fn note_lasting_faults(self, sim: &Sim) {
+        if self.lists == Lists::OneMore {
+            sim.with(|world| world.fault(ONE_MORE, WHOLE_RUN.to_owned()));
+        }
+        if let Some(fault) = self.voiding {
+            sim.with(|world| world.fault(fault, WHOLE_RUN.to_owned()));
+        }
+    }
+}
+
+/// Creates the network and starts the servers, each with a clock of its own.
+fn set_stage(plan: Plan, settings: Settings, max_drift: u64, rng: &mut SeededRng) -> Stage {
+    let skew = if rng.is(80) {
+        settings.max_skew().max(USUAL_SKEW)
+    } else {
+        USUAL_SKEW
+    };
+
+    let network = Network::new();
+    let mut servers = Vec::new();
+    for _ in 0..settings.nodes {
+        let drift = around_zero(rng, 2 * max_drift);
+        let step_in_micros = around_zero(rng, 1000 * skew);
+        servers.push(Server::new(&network, drift, step_in_micros));
+    }
+    let sim = Sim::new(&network, rng.fork(), settings.clone(), servers);
+
+    let least_delay = rng.pick(&[0, 1, settings.delay]).min(settings.delay);
+    Stage {
+        sim,
+        sound_link: routes::link((least_delay, settings.delay)),
+        settings,
+        percent_readers: plan.percent_readers,
+        has_drift: max_drift > 0,
+    }
+}
+
+/// A random number from a range of this `width` whose middle is zero.
+fn around_zero(rng: &mut SeededRng, width: u64) -> i64 {
+    rng.between(0, width) as i64 - width as i64 / 2
+}
+
+/// Lets the world see each step of a client's background task, and each command that a server runs.
+fn start_observing(sim: &Sim) {
+    let observer = sim.clone();
+    life::AFTER_STEP.set(Some(Box::new(move |life| {
+        observer.with(|world| world.look_at_connections(life));
+        observer.world().check_counted_votes();
+    })));
+
+    let observer = sim.clone();
+    let network = sim.world().network.clone();
+    *network.tap.lock().unwrap() = Some(Box::new(move |exchange, response| {
+        observer.with(|world| world.observe(exchange, response));
+    }));
+}
+
+/// Starts two to four clients, each with settings of its own.
+fn add_clients(stage: &Stage, plan: Plan, rng: &mut SeededRng) -> Vec<Process> {
+    let fifo_retry_count = Some(rng.pick(&[10, 60]));
+    let clients = rng.between(2, 4) as usize;
+
+    let mut processes = Vec::new();
+    for client in 0..clients {
+        let mut settings = stage.draw_settings(rng);
+        settings.unlisted_node = plan.unlisted_node(client, settings.nodes);
+        settings.quorum = settings.listed() / 2 + 1;
+        processes.push(stage.add_client(settings, fifo_retry_count));
+    }
+    processes
+}
+
+/// Draws the kinds of request that the workers of a run make.
+fn draw_mix(stage: &Stage, is_quiet: bool, rng: &mut SeededRng) -> Mix {
+    let locks = rng.between(1, 2) as usize;
+
+    // Some ttls exceed the grace, and so the lease period.
+    let mut ttls = vec![100, 150, 400, 1000, 2500, 5000, 10_000];
+    ttls.retain(|ttl| *ttl <= 4 * stage.settings.grace);
+
     // A quiet run flushes a node only while every lease is on all nodes, which it cannot determine
     // for permits.
-    let permits = if quiet {
+    let percent_permits = if is_quiet {
         0
     } else {
         rng.pick(&[0, 0, 0, 20, 100])
     };
     let limits = rng.pick::<&[u32]>(&[&[1], &[2], &[2], &[3], &[5], &[1, 2], &[2, 3, 4]]);
-    if lists == Some(ONE_MORE) {
-        sim.with(|world| world.fault(ONE_MORE, "in this run".into()));
+
+    Mix {
+        locks,
+        percent_readers: stage.percent_readers,
+        percent_permits,
+        limits,
+        ttls,
+        longest_hold: 4000,
     }
-    let mut workers = Vec::new();
-    for (client, process) in processes.iter().enumerate() {
+}
+
+/// Spawns one to three workers in each client. Now and then, one more task shuts its client down.
+fn spawn_workers(
+    sim: &Sim,
+    processes: &[Process],
+    mix: &Mix,
+    leaked: &LeakedFutures,
+    end: Ms,
+    rng: &mut SeededRng,
+) -> Vec<JoinHandle<()>> {
+    let mut tasks = Vec::new();
+
+    for (client, Process { redlock, life }) in processes.iter().enumerate() {
         for _ in 0..rng.between(1, 3) {
             let worker = Worker {
                 sim: sim.clone(),
                 client,
-                redlock: process.redlock.clone(),
-                life: process.life.clone(),
+                redlock: redlock.clone(),
+                life: life.clone(),
                 rng: rng.fork(),
-                resources,
-                readers,
-                permits,
-                limits,
-                ttls: ttls.clone(),
-                longest_hold: 4000,
+                mix: mix.clone(),
                 leaked: leaked.clone(),
                 end,
             };
-            workers.push(tokio::spawn(
-                process.life.gate(Part::Callers, Box::pin(worker.run())),
-            ));
+            tasks.push(life.spawn(Part::Callers, worker.run()));
         }
     }
+
     if rng.is(6) {
-        let process = &processes[rng.below(processes.len() as u64) as usize];
-        let shuts = shuts_down(process.redlock.clone(), rng.fork(), end - sim.now());
-        workers.push(tokio::spawn(
-            process.life.gate(Part::Callers, Box::pin(shuts)),
-        ));
-    }
-    let beyond = beyond.inspect(|fault| sim.with(|world| world.fault(fault, "in this run".into())));
-    // A list of one or two nodes can spare none.
-    let spares = nodes - usize::from(lists.is_some()) > 2;
-    if quiet && spares {
-        chaos::meddle(sim.clone(), rng.fork(), end).await;
-    } else {
-        chaos::run(sim.clone(), rng.fork(), end, beyond).await;
-    }
-    sim.with(chaos::heal);
-
-    // Every waiter is served or gives up (L1).
-    let settled = async {
-        for worker in &mut workers {
-            worker.await.expect("a worker that does not panic");
-        }
-    };
-    if timeout(Duration::from_secs(180), settled).await.is_err() {
-        stage.tell_starved();
-    }
-    workers.iter().for_each(|worker| worker.abort());
-    // The scenarios need a minority to spare, and waiters that use all nodes.
-    let moved = |note: &Note| matches!(note.what, What::ClockMoved(_));
-    let has_far_clock = sim.with(|world| world.history.notes.iter().any(moved));
-    if beyond.is_none() && lists.is_none() && spares && !has_far_clock {
-        scenarios::run(&stage, &mut rng, &mut processes).await;
+        let Process { redlock, life } = &processes[rng.index(processes.len())];
+        let shutdown = shut_down_amid_work(redlock.clone(), rng.fork(), end - sim.now());
+        tasks.push(life.spawn(Part::Callers, shutdown));
     }
 
-    stage.shut_down(&processes).await;
-    leaked.lock().expect("no panic").clear();
-    for process in processes.iter().filter(|process| !process.life.is_dead()) {
-        // `shut_down` has already checked that this returns.
-        let _ = timeout(
-            Duration::from_secs(60),
-            process.redlock.shutdown(Duration::MAX),
-        )
-        .await;
-    }
-    life::WATCHER.take();
-    drop((
-        processes,
-        sim.with(|world| std::mem::take(&mut world.clients)),
-    ));
-    let longest = sim.with(|world| {
-        let calls = world.history.calls.iter();
-        let longest = calls.map(|call| call.longest).max().unwrap_or(0);
-        let Settings {
-            ephemeral,
-            node_timeout,
-            ..
-        } = world.history.settings;
-        // A queue lasts twice as long as its last place, which may be a holder's. The stale entries
-        // of a node that lost its last second expire with the queue.
-        2 * longest.max(ephemeral) + ephemeral + 2 * node_timeout + 2000
-    });
-    sleep(Duration::from_millis(longest)).await;
-    memory.abort();
-    stage.tell_residue().await;
-    agenda.abort();
-    assert!(
-        agenda.await.is_err_and(|end| end.is_cancelled()),
-        "the agenda has panicked"
-    );
-    network.tap.lock().unwrap().take();
-    sim.with(|world| std::mem::take(&mut world.history))
+    tasks
 }
 
 /// Shuts a client down while it works, sometimes twice, and does not always wait for it.
-async fn shuts_down(redlock: FifoRedlock, mut rng: SeededRng, within: Ms) {
-    let pause = rng.millis(within);
-    sleep(pause).await;
+async fn shut_down_amid_work(redlock: FifoRedlock, mut rng: SeededRng, within: Ms) {
+    sleep(rng.millis(within)).await;
     count::count("shutdown amid the work");
-    let first = rng.pick(&[0, 1, 2, u64::MAX]);
-    let _ = Cut::new(redlock.shutdown(Duration::MAX), first, 0).await;
+
+    let polls = rng.pick(&[0, 1, 2, UNLIMITED]);
+    let _ = Cut::new(redlock.shutdown(Duration::MAX), polls, NOBODY).await;
+
     if rng.is(50) {
         redlock.shutdown(Duration::MAX).await.expect("no limit");
     }
 }
 
-/// Whether a promise is to be checked in a run with the fault `beyond`.
-fn is_checked(promise: &str, beyond: Option<&str>) -> bool {
-    // A promise for readers or permits is void whenever a promise that it rests on is.
-    let rests_on: &[&str] = match promise {
-        "S6" | "one count" => &["S1"],
-        "S7" => &["S2"],
-        "S8" => &["S1", "S2"],
-        "F5" | "F7" => &["F1"],
-        _ => &[promise],
-    };
-    rests_on
-        .iter()
-        .all(|promise| faults::holds(promise, beyond))
+/// Drops what the workers have forgotten, waits for its release, and then drops the clients.
+async fn drop_clients(sim: &Sim, processes: Vec<Process>, leaked: &LeakedFutures) {
+    leaked.lock().unwrap().clear();
+    for Process { redlock, life } in &processes {
+        if !life.is_dead() {
+            // `ending::shut_down` has already checked that this returns.
+            let _ = timeout(SHUTDOWN_ENDS_WITHIN, redlock.shutdown(Duration::MAX)).await;
+        }
+    }
+
+    life::AFTER_STEP.take();
+    let clients = sim.with(|world| std::mem::take(&mut world.clients));
+    drop(processes);
+    drop(clients);
+}
+
+/// Stops the agenda and the observation of the servers, and takes the history out of the world.
+async fn take_history(sim: &Sim, agenda: JoinHandle<()>) -> History {
+    // A check that had panicked would have left the rest of the run unchecked.
+    agenda.abort();
+    let was_still_running = agenda.await.is_err_and(|error| error.is_cancelled());
+    assert!(was_still_running, "the agenda has panicked");
+
+    // The tap refers to the world, and the world to the network, so neither would ever be freed.
+    let network = sim.world().network.clone();
+    network.tap.lock().unwrap().take();
+
+    sim.with(|world| std::mem::take(&mut world.history))
 }

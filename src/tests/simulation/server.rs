@@ -1,4 +1,4 @@
-//! Observes an independent server: reads its keys after each call, and notes what has changed.
+//! An independent server, and what the simulation has last read in its keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +21,20 @@ use crate::{
     tests::SHARED,
 };
 
+/// The resources from this one on are semaphores.
+pub(super) const SEMAPHORES: usize = 100_000;
+
+/// The name of the resource with this index: `r0`, `r1`, …
+pub(super) fn resource_name(resource: usize) -> String {
+    format!("r{resource}")
+}
+
+/// The index of a resource, from its name or its first key.
+pub(super) fn resource_index(key: &str) -> usize {
+    let name = key.split(':').next().unwrap();
+    name.strip_prefix('r').unwrap().parse().unwrap()
+}
+
 /// The data that a node restarts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Memory {
@@ -34,31 +48,54 @@ pub(super) enum Memory {
 pub(super) struct Server {
     network: Network,
     index: usize,
+    /// When it last restarted; zero if it never has.
     pub(super) started: Ms,
-    /// The time that each command takes, in microseconds.
-    pub(super) cost: u64,
-    /// The data that it will restart with.
-    pub(super) left_behind: Option<(Store, Memory)>,
+    /// The time that each command takes.
+    pub(super) micros_per_command: u64,
+    /// When its keys or its clock were last tampered with while it ran.
+    pub(super) meddled_at: Option<Ms>,
+
     /// Its earlier states, oldest first.
     pub(super) snapshots: Vec<Store>,
-    pub(super) seen: BTreeMap<usize, Seen>,
-    /// The votes that it lost, by resource and call.
-    lost: BTreeMap<(usize, u16), u64>,
+    /// While it is down, the data that it will restart with.
+    pub(super) on_disk: Option<(Store, Memory)>,
     /// The calls in the data that it last started with.
     pub(super) restored: BTreeSet<u16>,
-    /// For each request, when the last command that ran was sent.
+
+    /// By resource: its state after the last command.
+    pub(super) seen: BTreeMap<usize, Seen>,
+    /// By resource and call: when each vote that it lost would have expired.
+    lost_votes: BTreeMap<(usize, u16), u64>,
+    /// By holder id: when the last command that ran was sent.
     pub(super) last_run: BTreeMap<Box<str>, Duration>,
-    /// When its keys or its clock were last tampered with while it ran.
-    pub(super) meddled: Option<Ms>,
 }
 
-/// The votes and the queue of one resource on a node.
+/// The votes and the places of one resource on a node, by call. Some may have expired.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Seen {
-    /// By call: when the vote expires on the node's clock, and when it was given.
-    pub(super) votes: BTreeMap<u16, (u64, Ms)>,
-    /// By call: the ticket and the place's expiry.
-    pub(super) queued: BTreeMap<u16, (u64, u64)>,
+    pub(super) votes: BTreeMap<u16, Vote>,
+    pub(super) places: BTreeMap<u16, Place>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Vote {
+    /// In milliseconds on the node's clock.
+    pub(super) expiry: u64,
+    given_at: Ms,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Place {
+    /// In milliseconds on the node's clock.
+    pub(super) expiry: u64,
+    pub(super) ticket: u64,
+}
+
+impl Seen {
+    /// Whether `call` has a vote or a place.
+    pub(super) fn contains(&self, call: u16) -> bool {
+        self.votes.contains_key(&call) || self.places.contains_key(&call)
+    }
 }
 
 impl Server {
@@ -66,20 +103,22 @@ impl Server {
     pub(super) fn new(network: &Network, drift: i64, step: i64) -> Self {
         let fleet = &mut network.state().fleet;
         let index = fleet.add(ServerMode::Standalone);
-        (fleet.servers[index].drift, fleet.servers[index].step) = (drift, step);
+        fleet.servers[index].drift = drift;
+        fleet.servers[index].step = step;
         fleet.start(index);
+
         Self {
             network: network.clone(),
             index,
             started: 0,
-            cost: 0,
-            left_behind: None,
+            micros_per_command: 0,
+            meddled_at: None,
             snapshots: vec![Store::default()],
-            seen: BTreeMap::new(),
-            lost: BTreeMap::new(),
+            on_disk: None,
             restored: BTreeSet::new(),
+            seen: BTreeMap::new(),
+            lost_votes: BTreeMap::new(),
             last_run: BTreeMap::new(),
-            meddled: None,
         }
     }
 
@@ -101,8 +140,13 @@ impl Server {
         self.read(|server| server.micros(Duration::from_millis(now)))
     }
 
+    /// The server's clock, in milliseconds.
     pub(super) fn millis(&self, now: Ms) -> u64 {
         self.micros(now) / 1000
+    }
+
+    fn vote(&self, resource: usize, call: u16) -> Option<&Vote> {
+        self.seen.get(&resource)?.votes.get(&call)
     }
 
     /// Whether `call` has a vote.
@@ -113,131 +157,144 @@ impl Server {
 
     /// The time left on the vote of `call`.
     pub(super) fn key_left(&self, resource: usize, call: u16, now: Ms) -> Option<Ms> {
-        let (until, _) = self.seen.get(&resource)?.votes.get(&call)?;
-        Some(until.saturating_sub(self.millis(now)))
-    }
-
-    /// The calls that have a vote.
-    pub(super) fn holders(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
-        let votes = self
-            .seen
-            .get(&resource)
-            .into_iter()
-            .flat_map(|seen| &seen.votes);
-        votes
-            .filter(move |(_, (until, _))| *until > self.millis(now))
-            .map(|(call, _)| *call)
+        let vote = self.vote(resource, call)?;
+        Some(vote.expiry.saturating_sub(self.millis(now)))
     }
 
     /// When `call` got its vote, which may have expired since.
     pub(super) fn voted_since(&self, resource: usize, call: u16) -> Option<Ms> {
-        Some(self.seen.get(&resource)?.votes.get(&call)?.1)
+        Some(self.vote(resource, call)?.given_at)
+    }
+
+    /// The calls whose votes have not expired.
+    pub(super) fn holders(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
+        let clock = self.millis(now);
+        let seen = self.seen.get(&resource).into_iter();
+        seen.flat_map(|seen| &seen.votes)
+            .filter(move |(_, vote)| vote.expiry > clock)
+            .map(|(call, _)| *call)
+    }
+
+    /// The calls whose places have not expired.
+    pub(super) fn waiters(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
+        let clock = self.millis(now);
+        let seen = self.seen.get(&resource).into_iter();
+        seen.flat_map(|seen| &seen.places)
+            .filter(move |(_, place)| place.expiry > clock)
+            .map(|(call, _)| *call)
+    }
+
+    /// The holders and the waiters of all resources.
+    pub(super) fn calls(&self, now: Ms) -> BTreeSet<u16> {
+        let mut calls = BTreeSet::new();
+        for &resource in self.seen.keys() {
+            calls.extend(self.holders(resource, now));
+            calls.extend(self.waiters(resource, now));
+        }
+        calls
     }
 
     /// Whether `call` would still have a vote if the node had not lost it.
-    pub(super) fn lost_key(&self, resource: usize, call: u16, now: Ms) -> bool {
-        let until = self.lost.get(&(resource, call));
-        until.is_some_and(|until| *until > self.millis(now))
+    pub(super) fn has_lost_key(&self, resource: usize, call: u16, now: Ms) -> bool {
+        let expiry = self.lost_votes.get(&(resource, call));
+        expiry.is_some_and(|expiry| *expiry > self.millis(now))
     }
 
-    /// Records that the node lost a vote of `call` that would have lasted until `until`.
-    pub(super) fn loses(&mut self, resource: usize, call: u16, until: u64) {
-        let lost = self.lost.entry((resource, call)).or_default();
-        *lost = until.max(*lost);
-    }
-
-    /// The calls that have a vote or a place here.
-    pub(super) fn standing(&self, now: Ms) -> Vec<u16> {
-        let millis = self.millis(now);
-        let mut calls = BTreeSet::new();
-        for (resource, seen) in &self.seen {
-            calls.extend(self.holders(*resource, now));
-            let live = seen.queued.iter().filter(|(_, (_, end))| *end > millis);
-            calls.extend(live.map(|(call, _)| *call));
-        }
-        calls.into_iter().collect()
-    }
-
-    /// The calls that wait here and whose place has not expired.
-    pub(super) fn live_waiters(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
-        let queued = self
-            .seen
-            .get(&resource)
-            .into_iter()
-            .flat_map(|seen| &seen.queued);
-        queued
-            .filter(move |(_, (_, end))| *end > self.millis(now))
-            .map(|(call, _)| *call)
+    /// Records that the node lost a vote of `call` that would have lasted until `expiry`.
+    pub(super) fn note_lost_vote(&mut self, resource: usize, call: u16, expiry: u64) {
+        let latest = self.lost_votes.entry((resource, call)).or_default();
+        *latest = expiry.max(*latest);
     }
 
     /// Runs a command that the node's own scripts do not send.
     pub(super) fn command(&self, now: Ms, words: &[&str]) -> Value {
-        let millis = self.millis(now) as i64;
-        self.change(|server| server.store.command(millis, words))
+        let clock = self.millis(now) as i64;
+        self.change(|server| server.store.command(clock, words))
             .unwrap()
     }
 
     /// Whether it has a lock key or a queue. Counters and the totals of semaphores block nobody.
     pub(super) fn is_used(&self, now: Ms) -> bool {
-        let millis = self.millis(now) as i64;
-        self.read(|it| {
-            it.store
-                .keys(millis)
-                .any(|key| !key.contains(':') || key.ends_with(":queue"))
+        let clock = self.millis(now) as i64;
+        self.read(|server| {
+            let mut keys = server.store.keys(clock);
+            keys.any(|key| !key.contains(':') || key.ends_with(":queue"))
         })
     }
 
     /// Reads a resource's state directly from the keys, so that a bug in a script cannot hide
     /// itself.
-    pub(super) fn see(&self, history: &History, resource: usize, now: Ms) -> Seen {
-        let (name, millis) = (format!("r{resource}"), self.millis(now) as i64);
-        let is_semaphore = resource >= SEMAPHORES;
-        let keys = if is_semaphore {
-            Resource::semaphore("", &name)
-        } else {
-            Resource::lock("", &name)
-        };
-        let (keys, state) = (keys.unwrap(), self.network.state());
-        let store = &state.fleet.servers[self.index].store;
-        let [lock, queue, waiters, _] = keys.keys();
-        let (owner, waiters) = (
-            store.get(millis, lock).unwrap(),
-            store.members(millis, waiters).unwrap(),
-        );
-        let is_shared = is_semaphore || owner == Some(SHARED);
-        let shared = waiters
-            .iter()
-            .filter(|(score, _)| is_shared && -score > millis);
-        let owner = owner
-            .filter(|_| !is_shared)
-            .map(|id| (id, millis + store.ttl(millis, lock)));
+    pub(super) fn read_keys(&self, history: &History, resource: usize, now: Ms) -> Seen {
+        let keys = keys_of(resource);
+        let clock = self.millis(now) as i64;
         let mut seen = Seen::default();
-        for (id, until) in shared.rev().map(|(score, id)| (&**id, -score)).chain(owner) {
-            if let Some(call) = history.owner(id, resource) {
-                let since = self.voted_since(resource, call).unwrap_or(now);
-                seen.votes.insert(call, (until as u64, since));
+
+        self.read(|server| {
+            for (id, expiry) in stored_votes(&server.store, &keys, clock) {
+                if let Some(call) = history.owner(id, resource) {
+                    let given_at = self.voted_since(resource, call).unwrap_or(now);
+                    seen.votes.insert(call, Vote { expiry, given_at });
+                }
             }
-        }
+            for (id, place) in stored_places(&server.store, &keys, clock) {
+                if let Some(call) = history.owner(id, resource) {
+                    seen.places.insert(call, place);
+                }
+            }
+        });
+
         if seen.votes.len() > 1 {
             count("shared votes side by side");
-        }
-        let ends: BTreeMap<&str, i64> = waiters.iter().map(|(end, id)| (&**id, *end)).collect();
-        for (ticket, id) in store.members(millis, queue).unwrap() {
-            let end = ends.get(&**id).map_or(0, |end| (*end).max(0));
-            seen.queued.extend(
-                history
-                    .owner(id, resource)
-                    .map(|call| (call, (*ticket as u64, end as u64))),
-            );
         }
         seen
     }
 }
 
-/// The resources from this one on are semaphores.
-pub(super) const SEMAPHORES: usize = 100_000;
+fn keys_of(resource: usize) -> Resource {
+    let name = resource_name(resource);
+    if resource >= SEMAPHORES {
+        Resource::semaphore("", &name).unwrap()
+    } else {
+        Resource::lock("", &name).unwrap()
+    }
+}
 
-/// The index of a resource, from its name or its first key. The names are `r0`, `r1`, …
-pub(super) fn place_of(name: &str) -> usize {
-    name[1..].split(':').next().unwrap().parse().unwrap()
+/// The holder id and the expiry of each vote that has not expired by `clock`.
+fn stored_votes<'a>(store: &'a Store, resource: &Resource, clock: i64) -> Vec<(&'a str, u64)> {
+    let [lock_key, _, waiters_key, _] = resource.keys();
+    let owner = store.get(clock, lock_key).unwrap();
+
+    let mut votes = Vec::new();
+    if resource.is_semaphore() || owner == Some(SHARED) {
+        // Shared votes are listed among the waiters, with their expiry as a negative score.
+        for (score, id) in store.members(clock, waiters_key).unwrap().iter().rev() {
+            let expiry = -score;
+            if expiry > clock {
+                votes.push((&**id, expiry as u64));
+            }
+        }
+    } else if let Some(id) = owner {
+        let expiry = clock + store.ttl(clock, lock_key);
+        votes.push((id, expiry as u64));
+    }
+    votes
+}
+
+/// The holder id and the place of each waiter in the queue.
+fn stored_places<'a>(store: &'a Store, resource: &Resource, clock: i64) -> Vec<(&'a str, Place)> {
+    let [_, queue_key, waiters_key, _] = resource.keys();
+    let waiters = store.members(clock, waiters_key).unwrap();
+    let scores: BTreeMap<&str, i64> = waiters.iter().map(|(score, id)| (&**id, *score)).collect();
+
+    let mut places = Vec::new();
+    for (ticket, id) in store.members(clock, queue_key).unwrap() {
+        // A place counts as long expired if it has no score, or the negative score of a vote.
+        let score = scores.get(&**id).copied().unwrap_or(0);
+        let place = Place {
+            expiry: score.max(0) as u64,
+            ticket: *ticket as u64,
+        };
+        places.push((&**id, place));
+    }
+    places
 }

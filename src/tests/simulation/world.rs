@@ -1,10 +1,13 @@
 //! The world of a run: its network, its clients and their guards, and the history so far.
 //!
 //! Faults that are to happen later are actions on an agenda, which one task carries out in order.
+//! `routes`, `observe`, `guards` and `whole` add the methods that watch the world.
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
 };
 
 use tokio::sync::Notify;
@@ -22,29 +25,20 @@ use crate::{
     testing::network::{Link, Network},
 };
 
+/// How many guards are checked after each event. A burst leaves hundreds.
+const GUARDS_PER_EVENT: usize = 16;
+
 /// A handle on the world.
 #[derive(Clone, Debug)]
 pub(super) struct Sim(Arc<Shared>);
 
 struct Shared {
     world: Mutex<World>,
-    rang: Notify,
+    /// Wakes the agenda's task.
+    alarm: Notify,
 }
 
 type Action = Box<dyn FnOnce(&mut World) + Send>;
-
-/// How many guards are checked after each event. A burst leaves hundreds.
-const AT_ONCE: usize = 16;
-
-/// A guard that has been handed out.
-pub(super) struct Out {
-    pub(super) call: u16,
-    pub(super) guard: Weak<LockGuard>,
-    /// When to check next that all nodes have the lease.
-    pub(super) next: Ms,
-    /// The end of the lease's validity at the last check.
-    pub(super) valid_until: Ms,
-}
 
 pub(super) struct World {
     pub(super) clock: Clock,
@@ -54,39 +48,57 @@ pub(super) struct World {
     /// The independent servers. A run of `failovers` has none, and judges only what the callers
     /// see.
     pub(super) servers: Vec<Server>,
+
     /// By client, then node.
     pub(super) routes: Vec<Vec<Route>>,
     pub(super) lives: Vec<Life>,
     /// When each client was added.
-    pub(super) entered: Vec<Ms>,
-    pub(super) guards: Vec<Out>,
-    /// The clients whose requests are checked, and how many more checks to skip.
+    pub(super) entered_at: Vec<Ms>,
+    /// The clients whose requests are checked.
     pub(super) clients: Vec<FifoRedlock>,
-    pub(super) skips: usize,
-    agenda: BTreeMap<(Ms, u64), Action>,
-    entries: u64,
-    pub(super) rang: bool,
+    /// How many more times the check of their requests is skipped.
+    pub(super) checks_to_skip: usize,
+
+    pub(super) guards: Vec<FollowedGuard>,
     /// The calls whose `lost()` is being awaited, and whether it has resolved.
-    pub(super) watched: BTreeMap<u16, bool>,
+    pub(super) has_heard_of_loss: BTreeMap<u16, bool>,
+
+    /// By time, and then by serial, so that actions for one time run in the order of their entry.
+    agenda: BTreeMap<(Ms, u64), Action>,
+    last_serial: u64,
+    /// Whether the agenda's task has something new to schedule.
+    pub(super) must_reschedule: bool,
+}
+
+/// A guard that has been handed out, and has not been seen to end.
+pub(super) struct FollowedGuard {
+    pub(super) call: u16,
+    pub(super) guard: Weak<LockGuard>,
+    /// When to check next that all nodes have the lease.
+    pub(super) check_whole_at: Ms,
+    /// The end of the lease's validity at the last such check.
+    pub(super) valid_until: Ms,
 }
 
 /// One client's route to one server.
 pub(super) struct Route {
-    /// The current link, and the link without faults.
+    /// The current link.
     pub(super) link: Link,
+    /// The link without faults.
     pub(super) sound: Link,
     /// Whether the server lets the client subscribe.
     pub(super) has_pushes: bool,
     /// Until the client has connected, the link is perfect. A scenario can thus use a new client at
     /// once.
     pub(super) is_new: bool,
-    /// The client's connection, and when it was made.
-    pub(super) connection: Option<u64>,
-    pub(super) connected: Ms,
+    /// The client's current session.
+    pub(super) session_id: Option<u64>,
+    /// When that session began, or the last one ended; zero before the first.
+    pub(super) session_changed_at: Ms,
     /// When the client last noticed that a connection had ended with its server's process.
-    pub(super) noticed_restart: Ms,
+    pub(super) noticed_restart_at: Ms,
     /// Since when all messages have arrived in time.
-    pub(super) healthy: Option<Ms>,
+    pub(super) healthy_since: Option<Ms>,
 }
 
 impl Route {
@@ -96,10 +108,10 @@ impl Route {
             sound,
             has_pushes,
             is_new: true,
-            connection: None,
-            connected: 0,
-            noticed_restart: 0,
-            healthy: None,
+            session_id: None,
+            session_changed_at: 0,
+            noticed_restart_at: 0,
+            healthy_since: None,
         }
     }
 }
@@ -117,36 +129,40 @@ impl Sim {
             calls: vec![nobody],
             ..History::default()
         };
+
+        let world = World {
+            clock: network.clock,
+            rng,
+            history,
+            network: network.clone(),
+            servers,
+            routes: Vec::new(),
+            lives: Vec::new(),
+            entered_at: Vec::new(),
+            clients: Vec::new(),
+            checks_to_skip: 0,
+            guards: Vec::new(),
+            has_heard_of_loss: BTreeMap::new(),
+            agenda: BTreeMap::new(),
+            last_serial: 0,
+            must_reschedule: false,
+        };
         Self(Arc::new(Shared {
-            world: Mutex::new(World {
-                clock: network.clock,
-                network: network.clone(),
-                rng,
-                history,
-                servers,
-                routes: Vec::new(),
-                lives: Vec::new(),
-                entered: Vec::new(),
-                guards: Vec::new(),
-                clients: Vec::new(),
-                skips: 0,
-                agenda: BTreeMap::new(),
-                entries: 0,
-                rang: false,
-                watched: BTreeMap::new(),
-            }),
-            rang: Notify::new(),
+            world: Mutex::new(world),
+            alarm: Notify::new(),
         }))
     }
 
-    /// Runs `act` on the world.
+    /// Runs `act` on the world, and then wakes the agenda's task if it has something new to do.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut World) -> T) -> T {
         let mut world = self.world();
-        let done = act(&mut world);
-        if std::mem::take(&mut world.rang) {
-            self.0.rang.notify_one();
+        let outcome = act(&mut world);
+
+        if world.must_reschedule {
+            world.must_reschedule = false;
+            self.0.alarm.notify_one();
         }
-        done
+        outcome
     }
 
     pub(super) fn note(&self, what: What) {
@@ -157,40 +173,29 @@ impl Sim {
         self.world().now()
     }
 
-    /// Runs the agenda forever.
+    /// Carries out the agenda and checks the guards, forever.
     pub(super) async fn run(self) {
         loop {
-            let (clock, next) = {
-                let mut world = self.world();
-                let now = world.now();
-                while let Some(entry) = world
-                    .agenda
-                    .first_entry()
-                    .filter(|entry| entry.key().0 <= now)
-                {
-                    entry.remove()(&mut world);
-                }
-                world.rang = false;
-                let next = world.agenda.first_key_value().map(|((at, _), _)| *at);
-                (world.clock, next)
+            let next_action = self.world().run_due_actions();
+            let next_check = self.look_at_some_guards(GUARDS_PER_EVENT);
+
+            let alarm = self.0.alarm.notified();
+            let Some(wake_at) = next_action.into_iter().chain(next_check).min() else {
+                alarm.await;
+                continue;
             };
-            // The nodes must still back a lease in the last moment of its validity.
-            let last = self.look_at(AT_ONCE);
-            let rung = self.0.rang.notified();
-            match next.into_iter().chain(last).min() {
-                None => rung.await,
-                Some(at) => {
-                    let left = std::time::Duration::from_millis(at).saturating_sub(clock.elapsed());
-                    tokio::select! {
-                        biased;
-                        () = rung => {}
-                        () = clock.sleep_until(clock.now().plus(left)) => {}
-                    }
-                }
+
+            let clock = self.world().clock;
+            let left = Duration::from_millis(wake_at).saturating_sub(clock.elapsed());
+            tokio::select! {
+                biased;
+                () = alarm => {}
+                () = clock.sleep_until(clock.now().plus(left)) => {}
             }
         }
     }
 
+    /// Locks the world. Unlike [`with`](Self::with), this never wakes the agenda's task.
     pub(super) fn world(&self) -> MutexGuard<'_, World> {
         self.0.world.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -201,47 +206,88 @@ impl World {
         self.clock.elapsed().as_millis() as Ms
     }
 
+    /// The indices of the independent servers.
+    pub(super) fn nodes(&self) -> Range<usize> {
+        0..self.servers.len()
+    }
+
+    /// The indices of the clients that have routes to those servers.
+    pub(super) fn client_indices(&self) -> Range<usize> {
+        0..self.routes.len()
+    }
+
+    /// Adds an event to the history.
     pub(super) fn note(&mut self, what: What) {
         let at = self.now();
         match what {
-            What::Forgotten(call) | What::Unpolled(call) => self.call_mut(call).idle = true,
-            What::Polled(call) => self.call_mut(call).idle = false,
+            What::Forgotten(call) | What::Unpolled(call) => self.call_mut(call).is_idle = true,
+            What::Polled(call) => self.call_mut(call).is_idle = false,
             What::Confirmed(call) => self.check_released(call),
             _ => {}
         }
+
         self.history.notes.push(Note { at, what });
     }
 
+    /// Notes that `calls` have broken a promise.
     pub(super) fn broken(&mut self, promise: &'static str, calls: &[u16], what: String) {
         self.note(What::Broken(promise, calls.to_vec(), what));
     }
 
-    pub(super) fn fault(&mut self, fault: &'static str, on: String) {
+    /// Notes and counts a fault that strikes `target`.
+    pub(super) fn fault(&mut self, fault: &'static str, target: String) {
         count(fault);
-        self.note(What::Fault(fault, on));
+        self.note(What::Fault(fault, target));
     }
 
-    /// Puts an action on the agenda.
+    /// Puts an action on the agenda, for when `duration` has passed.
     pub(super) fn after(&mut self, duration: Ms, act: impl FnOnce(&mut Self) + Send + 'static) {
         let at = self.now() + duration;
         self.at(at, act);
     }
 
+    /// Puts an action on the agenda.
     pub(super) fn at(&mut self, at: Ms, act: impl FnOnce(&mut Self) + Send + 'static) {
-        self.entries += 1;
-        self.agenda.insert((at, self.entries), Box::new(act));
-        self.rang = true;
+        self.last_serial += 1;
+        self.agenda.insert((at, self.last_serial), Box::new(act));
+        self.must_reschedule = true;
     }
 
-    /// A new call of the workload.
+    /// Carries out the actions that are due, and returns when the next one is.
+    fn run_due_actions(&mut self) -> Option<Ms> {
+        let now = self.now();
+
+        let next_action = loop {
+            let Some(entry) = self.agenda.first_entry() else {
+                break None;
+            };
+            let (at, _) = *entry.key();
+            if at > now {
+                break Some(at);
+            }
+
+            let act = entry.remove();
+            act(self);
+        };
+
+        self.must_reschedule = false;
+        next_action
+    }
+
+    /// Adds a call of the workload to the history, and returns its number.
     pub(super) fn call(&mut self, mut call: Call) -> u16 {
+        let number = self.history.calls.len() as u16;
         call.asked = self.now();
         self.history.calls.push(call);
-        (self.history.calls.len() - 1) as u16
+        number
     }
 
     pub(super) fn call_mut(&mut self, call: u16) -> &mut Call {
         &mut self.history.calls[usize::from(call)]
+    }
+
+    pub(super) fn has_guard(&self, call: u16) -> bool {
+        self.guards.iter().any(|guard| guard.call == call)
     }
 }
 

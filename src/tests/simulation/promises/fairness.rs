@@ -2,30 +2,51 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::broken;
-use crate::tests::simulation::history::{History, Ms, Note, Out, Violation, What};
+use crate::tests::simulation::history::{History, Ms, Note, Out, Pair, Violation, What};
 
-/// F1: if A's ticket was recorded by a quorum before B's request began, A is served before B. F5:
-/// the same holds between a reader and a writer.
-///
-/// A ticket is recorded when `enqueue` returns. A may be passed if it left, died, or was cut off.
-/// That is the case if its ticket was not on a quorum throughout, or arrived so recently that a
-/// vote given meanwhile may not have been given back yet. Standing aside (C4) also takes a ticket
-/// off the nodes. F2 and S4 check why a ticket is missing on a node.
+/// F1: if a quorum recorded the ticket of one writer before another writer asked, the first is
+/// served first. Also, `enqueue` returns only once a quorum has recorded the ticket.
 pub(super) fn f1(history: &History) -> Vec<Violation> {
-    let mut found = passed(history, "F1", 0);
-    found.extend(
-        history
-            .numbered()
-            .filter_map(|(call, _)| unrecorded(history, call)),
-    );
+    let mut found = overtakings(history, "F1", Pair::Writers);
+    for (call, _) in history.numbered() {
+        found.extend(unrecorded_ticket(history, call));
+    }
     found
 }
 
-/// Finds a call whose `enqueue` returned although no quorum had the same ticket for it. A later
+/// F5: the order of F1 also holds between a reader and a writer.
+pub(super) fn f5(history: &History) -> Vec<Violation> {
+    overtakings(history, "F5", Pair::ReaderAndWriter)
+}
+
+/// F7: the order of F1 also holds between two requests for permits that do not fit together. Others
+/// may enter in any order.
+pub(super) fn f7(history: &History) -> Vec<Violation> {
+    let mut found = overtakings(history, "F7", Pair::Shared);
+    found.retain(|violation| !fit_together(history, &violation.calls));
+    found
+}
+
+/// Whether shared `calls` fit within the largest limit that any call names for their resource.
+/// Readers weigh nothing, so they always do.
+fn fit_together(history: &History, calls: &[u16]) -> bool {
+    let resource = history.call(calls[0]).resource;
+    let rivals = history
+        .calls
+        .iter()
+        .filter(|call| call.resource == resource);
+    let limit = rivals.map(|call| call.limit()).max().unwrap_or(0);
+
+    let weight: u32 = calls.iter().map(|call| history.call(*call).weight()).sum();
+    weight <= limit
+}
+
+/// Reports `call` if its `enqueue` returned although no quorum had the same ticket for it. A later
 /// request could get a lower one.
-fn unrecorded(history: &History, call: u16) -> Option<Violation> {
+fn unrecorded_ticket(history: &History, call: u16) -> Option<Violation> {
+    // By ticket: the nodes that have had it.
     let mut nodes: BTreeMap<u64, BTreeSet<usize>> = BTreeMap::new();
+
     for note in history.of(call) {
         match note.what {
             What::Queues { node, ticket, .. } => {
@@ -33,255 +54,274 @@ fn unrecorded(history: &History, call: u16) -> Option<Violation> {
             }
             // The history does not record the ticket under which a vote was given.
             What::Votes { .. } => return None,
-            What::Recorded(_)
-                if nodes
-                    .values()
-                    .all(|on| on.len() < history.settings_of(call).quorum) =>
-            {
-                let what = format!("call {call} has its ticket, but the nodes have had {nodes:?}");
-                return Some(broken("F1", note.at, &[call], what));
+            What::Recorded(_) => {
+                let quorum = history.settings_of(call).quorum;
+                if nodes.values().all(|agreeing| agreeing.len() < quorum) {
+                    let what =
+                        format!("call {call} has its ticket, but the nodes have had {nodes:?}");
+                    return Some(Violation::new("F1", note.at, &[call], what));
+                }
             }
             _ => {}
+        }
+    }
+
+    None
+}
+
+/// Finds two calls of the kinds `pair` of which the later asked after `enqueue` had returned for
+/// the first, and was served while the first still waited.
+///
+/// There are two excuses: the first call [stood aside](may_have_stood_aside), or its ticket did not
+/// [stay on a quorum](stayed_on_quorum). F2 and S4 check why a ticket is missing on a node.
+fn overtakings(history: &History, promise: &'static str, pair: Pair) -> Vec<Violation> {
+    let mut asked_at: BTreeMap<u16, Ms> = BTreeMap::new();
+    let mut served_at: BTreeMap<u16, Ms> = BTreeMap::new();
+    for note in &history.notes {
+        match note.what {
+            What::Asks(call) => asked_at.entry(call).or_insert(note.at),
+            What::Had(call, _) => served_at.entry(call).or_insert(note.at),
+            _ => continue,
+        };
+    }
+
+    let mut found = Vec::new();
+    for note in &history.notes {
+        let What::Recorded(first) = note.what else {
+            continue;
+        };
+        let recorded = note.at;
+        let ends = [served_at.get(&first).copied(), gave_up_at(history, first)];
+        let waited_until = ends.into_iter().flatten().min().unwrap_or(Ms::MAX);
+
+        for (&later, &served) in &served_at {
+            let are_rivals =
+                history.are_for_same_resource(first, later) && history.pair(first, later) == pair;
+            let has_overtaken = are_rivals
+                && asked_at.get(&later).is_some_and(|asked| *asked > recorded)
+                && served < waited_until;
+
+            if has_overtaken
+                && !may_have_stood_aside(history, first, served)
+                && stayed_on_quorum(history, first, recorded, served)
+            {
+                let what = format!(
+                    "call {later} asked after the ticket of call {first} was recorded, and was served before it"
+                );
+                found.push(Violation::new(promise, served, &[first, later], what));
+            }
+        }
+    }
+    found
+}
+
+/// When a call was dropped, failed, or died with its client.
+fn gave_up_at(history: &History, call: u16) -> Option<Ms> {
+    let client = history.call(call).client;
+    let end = history.notes.iter().find(|note| match note.what {
+        What::Given(other) | What::Failed(other, _) => other == call,
+        What::Crashed(other) => other == client,
+        _ => false,
+    })?;
+    Some(end.at)
+}
+
+/// Excuses F1: at some time up to `until`, the call had the votes of a quorum while nobody polled
+/// it. The lock then passes on (C4).
+fn may_have_stood_aside(history: &History, call: u16, until: Ms) -> bool {
+    let quorum = history.settings_of(call).quorum;
+    let mut voters = BTreeSet::new();
+    let mut is_polled = false;
+
+    for note in history.of(call).filter(|note| note.at <= until) {
+        match note.what {
+            What::Polled(_) => is_polled = true,
+            What::Unpolled(_) | What::Forgotten(_) => is_polled = false,
+            What::Votes { node, .. } => {
+                voters.insert(node);
+            }
+            What::Out { node, .. } => {
+                voters.remove(&node);
+            }
+            _ => {}
+        }
+
+        if !is_polled && voters.len() >= quorum {
+            return true;
+        }
+    }
+
+    false
+}
+
+/// Whether the call's ticket was on a quorum from `from` to `to`. If not, the call counts as
+/// disconnected, and lets others pass (F2).
+///
+/// A node that got the ticket after `from` counts only after [a while][lag]. It may have voted for
+/// a later request in the meantime, which needs time to give that vote back.
+///
+/// [lag]: crate::tests::simulation::history::Settings::max_lag
+fn stayed_on_quorum(history: &History, call: u16, from: Ms, to: Ms) -> bool {
+    let quorum = history.settings_of(call).quorum;
+    let max_lag = history.settings.max_lag();
+    let is_on_quorum = |arrivals: &BTreeMap<usize, Ms>, now: Ms| {
+        let counts = |arrival: &&Ms| **arrival <= from || now.saturating_sub(**arrival) >= max_lag;
+        arrivals.values().filter(counts).count() >= quorum
+    };
+    let notes = history.of(call).filter(|note| note.at <= to);
+    let (before, during): (Vec<&Note>, Vec<&Note>) = notes.partition(|note| note.at <= from);
+
+    // By node: since when the ticket has been there.
+    let mut arrivals = BTreeMap::new();
+    for note in before {
+        track_arrival(&mut arrivals, note);
+    }
+    if !is_on_quorum(&arrivals, from) {
+        return false;
+    }
+
+    // Only the loss of a node can end the quorum.
+    for note in during {
+        track_arrival(&mut arrivals, note);
+        if matches!(note.what, What::Out { .. }) && !is_on_quorum(&arrivals, note.at) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Updates since when each node has had a vote or a place of a call.
+fn track_arrival(arrivals: &mut BTreeMap<usize, Ms>, note: &Note) {
+    match note.what {
+        What::Votes { node, .. } | What::Queues { node, .. } => {
+            arrivals.entry(node).or_insert(note.at);
+        }
+        What::Out { node, .. } => {
+            arrivals.remove(&node);
+        }
+        _ => {}
+    }
+}
+
+/// F2: a connected waiter keeps its place, however long it waits.
+///
+/// A waiter's place may expire on a node only if its client could not reach that node, or did not
+/// run, for part of a waiter ttl. A request counts as a waiter once a quorum has had it.
+pub(super) fn f2(history: &History) -> Vec<Violation> {
+    // A step of its clock makes places expire on a node.
+    let mut stepped_nodes = BTreeSet::new();
+    for note in &history.notes {
+        if let What::ClockMoved(node) = note.what {
+            stepped_nodes.insert(node);
+        }
+    }
+
+    let mut found = Vec::new();
+    for (call, _) in history.numbered() {
+        if can_keep_place(history, call) {
+            found.extend(evictions(history, call, &stepped_nodes));
+        }
+    }
+    found
+}
+
+/// Whether the call's waiter ttl is long enough for F2. Keep-alives cannot reliably keep a place if
+/// their replies come too late.
+fn can_keep_place(history: &History, call: u16) -> bool {
+    let settings = history.settings_of(call);
+    let ttl = history.call(call).first_ttl;
+    settings.waits_in_time(ttl) && settings.waiter_ttl(ttl) >= 10 * settings.round_trip()
+}
+
+/// Finds the places of `call` that expired although its client could have kept them alive.
+fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> Vec<Violation> {
+    let settings = history.settings_of(call);
+    let Some(queued_at) = first_on_quorum(history, call) else {
+        return Vec::new();
+    };
+
+    // A place that expires after this much health was refreshed over a healthy link. The margin
+    // covers two calls that time out, and two round trips.
+    let waiter_ttl = settings.waiter_ttl(history.call(call).first_ttl);
+    let longest_excuse = waiter_ttl + 2 * settings.node_timeout + 4 * settings.delay;
+
+    let mut found = Vec::new();
+    let mut is_recorded = false;
+    let mut voters = BTreeSet::new();
+    // The votes that the call may have had since it was last polled.
+    let mut unused_votes = BTreeSet::new();
+
+    for note in history.of(call) {
+        match note.what {
+            What::Given(_) | What::Failed(..) | What::NotHad(_) | What::Had(..) => break,
+            // An unpolled first round is not kept alive, because it has no ticket yet.
+            What::Forgotten(_) | What::Unpolled(_) if !is_recorded => break,
+            What::Recorded(_) => is_recorded = true,
+            What::Polled(_) => unused_votes.clear(),
+            What::Unpolled(_) => unused_votes.clone_from(&voters),
+            What::Votes { node, .. } => {
+                voters.insert(node);
+                unused_votes.insert(node);
+            }
+            What::Out { node, why, .. } => {
+                voters.remove(&node);
+
+                // Once granted, a request stops waiting until it is polled (C4). A grant may also
+                // have to be extended before the guard is handed out.
+                let is_granted =
+                    unused_votes.len() >= settings.quorum || voters.len() >= settings.quorum;
+                if is_granted || note.at <= queued_at || stepped_nodes.contains(&node) {
+                    continue;
+                }
+                unused_votes.remove(&node);
+
+                let Out::Expired {
+                    vote: false,
+                    healthy,
+                    ..
+                } = why
+                else {
+                    continue;
+                };
+                // Before `queued_at`, the client may not have known that it was in the queue.
+                let healthy_as_waiter = healthy.min(note.at - queued_at);
+                if healthy_as_waiter > longest_excuse {
+                    let what = format!(
+                        "the ticket of call {call} ran out on node {node}, which its client could reach for {healthy} ms"
+                    );
+                    found.push(Violation::new("F2", note.at, &[call], what));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    found
+}
+
+/// When a quorum of the nodes first had the call at the same time, in the queue or with their vote.
+fn first_on_quorum(history: &History, call: u16) -> Option<Ms> {
+    let mut notes: Vec<&Note> = history.of(call).collect();
+    notes.sort_by_key(|note| took_effect_at(note));
+
+    let quorum = history.settings_of(call).quorum;
+    let mut arrivals = BTreeMap::new();
+    for note in notes {
+        track_arrival(&mut arrivals, note);
+        if arrivals.len() >= quorum {
+            return Some(note.at);
         }
     }
     None
 }
 
-pub(super) fn f5(history: &History) -> Vec<Violation> {
-    passed(history, "F5", 1)
-}
-
-/// F7: F1 holds between two requests for permits that do not fit together. Others may enter in any
-/// order.
-pub(super) fn f7(history: &History) -> Vec<Violation> {
-    let limit = |call: u16| {
-        let rivals = history
-            .calls
-            .iter()
-            .filter(|it| it.resource == history.call(call).resource);
-        rivals
-            .filter_map(|it| Some(it.permits?.1))
-            .max()
-            .unwrap_or(0)
-    };
-    let weight = |call: &u16| history.call(*call).permits.map_or(0, |(weight, _)| weight);
-    let mut found = passed(history, "F7", 2);
-    found.retain(|it| it.calls.iter().map(weight).sum::<u32>() > limit(it.calls[0]));
-    found
-}
-
-/// Pairs of calls that were served out of order, where `readers` of the two are shared.
-fn passed(history: &History, promise: &'static str, readers: usize) -> Vec<Violation> {
-    let mut found = Vec::new();
-    let asked: BTreeMap<u16, Ms> = times(history, |what| match what {
-        What::Asks(call) => Some(*call),
-        _ => None,
-    });
-    let had: BTreeMap<u16, Ms> = times(history, |what| match what {
-        What::Had(call, _) => Some(*call),
-        _ => None,
-    });
-    for Note { at: recorded, what } in &history.notes {
-        let What::Recorded(first) = what else {
-            continue;
-        };
-        let resource = history.call(*first).resource;
-        let end = end_of(history, *first);
-        for (later, served) in &had {
-            let passed = history.call(*later).resource == resource
-                && history.readers([*first, *later]) == readers
-                && asked.get(later).is_some_and(|asked| asked > recorded)
-                && *served < end
-                && had.get(first).is_none_or(|own| served < own);
-            if passed
-                && !stood_aside(history, *first, *served)
-                && stood(history, *first, *recorded, *served)
-            {
-                let what = format!(
-                    "call {later} asked after the ticket of call {first} was recorded, and was served before it"
-                );
-                found.push(broken(promise, *served, &[*first, *later], what));
-            }
-        }
-    }
-    found
-}
-
-fn times(history: &History, pick: impl Fn(&What) -> Option<u16>) -> BTreeMap<u16, Ms> {
-    let mut times = BTreeMap::new();
-    for note in &history.notes {
-        if let Some(call) = pick(&note.what) {
-            times.entry(call).or_insert(note.at);
-        }
-    }
-    times
-}
-
-/// When a request ended without a guard.
-fn end_of(history: &History, call: u16) -> Ms {
-    let client = history.call(call).client;
-    let ends = |note: &&Note| match &note.what {
-        What::Given(other) | What::Failed(other, _) => *other == call,
-        What::Crashed(other) => *other == client,
-        _ => false,
-    };
-    history
-        .notes
-        .iter()
-        .find(ends)
-        .map_or(Ms::MAX, |note| note.at)
-}
-
-/// Whether a request had the votes of a quorum while nobody polled it, before `to` (C4).
-fn stood_aside(history: &History, call: u16, to: Ms) -> bool {
-    let mut votes = BTreeSet::new();
-    let mut polled = false;
-    for note in history.of(call).filter(|note| note.at <= to) {
-        match note.what {
-            What::Polled(_) => polled = true,
-            What::Unpolled(_) | What::Forgotten(_) => polled = false,
-            What::Votes { node, .. } => {
-                votes.insert(node);
-            }
-            What::Out { node, .. } => {
-                votes.remove(&node);
-            }
-            _ => {}
-        }
-        if !polled && votes.len() >= history.settings_of(call).quorum {
-            return true;
-        }
-    }
-    false
-}
-
-/// Whether a ticket was on a quorum from `from` to `to`, and on each of those nodes for long
-/// enough.
-fn stood(history: &History, call: u16, from: Ms, to: Ms) -> bool {
-    let settings = &history.settings;
-    // By node: since when the ticket has been there.
-    let mut since: BTreeMap<usize, Ms> = BTreeMap::new();
-    let firm = |since: &BTreeMap<usize, Ms>, now: Ms| {
-        let firm = |start: &&Ms| **start <= from || now.saturating_sub(**start) >= settings.slack();
-        since.values().filter(firm).count() >= history.settings_of(call).quorum
-    };
-    let mut started = false;
-    for note in history.of(call).filter(|note| note.at <= to) {
-        if note.at > from && !started {
-            started = true;
-            if !firm(&since, from) {
-                return false;
-            }
-        }
-        match note.what {
-            What::Votes { node, .. } | What::Queues { node, .. } => {
-                since.entry(node).or_insert(note.at);
-            }
-            What::Out { node, .. } => {
-                since.remove(&node);
-                if note.at > from && !firm(&since, note.at) {
-                    return false;
-                }
-            }
-            _ => {}
-        }
-    }
-    firm(&since, if started { to } else { from })
-}
-
-/// F2: a live waiter is never evicted for waiting long.
-///
-/// A waiter's place may expire on a node only if its client could not reach that node, or did not
-/// run, for part of a waiter ttl. A request counts as a waiter once a quorum has had it.
-pub(super) fn f2(history: &History) -> Vec<Violation> {
-    // A clock step makes places expire on that node.
-    let moved = |note: &Note| match note.what {
-        What::ClockMoved(node) => Some(node),
-        _ => None,
-    };
-    let moved: BTreeSet<usize> = history.notes.iter().filter_map(moved).collect();
-    let mut found = Vec::new();
-    for (call, _) in history.numbered() {
-        let settings = history.settings_of(call);
-        // Keep-alives cannot reliably keep a place if their replies come too late.
-        let first = history.call(call).first;
-        let lease = settings.waiter_ttl(first);
-        let bound = lease + settings.node_timeout + 4 * settings.delay;
-        if !settings.waits_in_time(first) || lease < 10 * settings.round_trip() {
-            continue;
-        }
-        // An unpolled first round is not kept alive, because it has no ticket yet.
-        let mut recorded = false;
-        // The call's current votes, and those that it may have had since it was last polled.
-        let (mut has, mut votes) = (BTreeSet::new(), BTreeSet::new());
-        let in_queue = in_queue_since(history, call, settings.quorum);
-        for Note { at, what } in history.of(call) {
-            match what {
-                What::Votes { node, .. } => drop(has.insert(*node)),
-                What::Out { node, .. } => drop(has.remove(node)),
-                _ => {}
-            }
-            recorded |= matches!(what, What::Recorded(_));
-            match what {
-                What::Given(_) | What::Failed(..) | What::NotHad(_) | What::Had(..) => break,
-                What::Forgotten(_) | What::Unpolled(_) if !recorded => break,
-                // Once granted, a request stops waiting until it is polled (C4).
-                What::Votes { node, .. } => {
-                    votes.insert(*node);
-                }
-                What::Polled(_) => votes.clear(),
-                What::Unpolled(_) => votes.clone_from(&has),
-                What::Out { node, why, .. }
-                    if !moved.contains(node)
-                        && votes.len() < settings.quorum
-                        // A grant may have to be extended before the guard is handed out.
-                        && has.len() < settings.quorum
-                        && in_queue.is_some_and(|since| since < *at) =>
-                {
-                    let since = in_queue.unwrap_or(*at);
-                    votes.remove(node);
-                    if let Out::Expired {
-                        vote: false,
-                        healthy,
-                        ..
-                    } = why
-                        // Before `since`, the client may not know yet that it is in the queue.
-                        && (*healthy).min(at - since).saturating_sub(settings.node_timeout) > bound
-                    {
-                        let what = format!(
-                            "the ticket of call {call} ran out on node {node}, which its client could reach for {healthy} ms"
-                        );
-                        found.push(broken("F2", *at, &[call], what));
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-    found
-}
-
-/// When a quorum of the nodes first had the call at the same time, in the queue or with their vote.
-fn in_queue_since(history: &History, call: u16, quorum: usize) -> Option<Ms> {
-    let change = |note: &Note| match note.what {
-        What::Queues { node, .. } | What::Votes { node, .. } => Some((note.at, true, node)),
+/// When an event happened. An expiry is noted later, when the node's next command reveals it.
+fn took_effect_at(note: &Note) -> Ms {
+    match note.what {
         What::Out {
-            node,
             why: Out::Expired { ago, .. },
             ..
-        } => Some((note.at.saturating_sub(ago), false, node)),
-        What::Out { node, .. } => Some((note.at, false, node)),
-        _ => None,
-    };
-    let mut changes: Vec<_> = history.of(call).filter_map(change).collect();
-    changes.sort_by_key(|(at, ..)| *at);
-    let mut stands = BTreeSet::new();
-    changes.into_iter().find_map(|(at, comes, node)| {
-        if comes {
-            stands.insert(node);
-        } else {
-            stands.remove(&node);
-        }
-        (stands.len() >= quorum).then_some(at)
-    })
+        } => note.at.saturating_sub(ago),
+        _ => note.at,
+    }
 }

@@ -1,18 +1,25 @@
 //! The validators that read a whole history. A violation that shows at a single moment is noted
-//! where it is seen: on a node (`server`), on a guard or a vote (`world`, `whole`), in a scenario,
-//! or at the end of a run.
+//! where it is seen:
+//!
+//! | file | checks |
+//! |---|---|
+//! | `observe` | S4, F4 and L2, after each command on a node |
+//! | `guards` | S3, C3, and that no two rivals count one node |
+//! | `whole` | L6, that a lease is on all healthy nodes, and that "no quorum" is true |
+//! | `scenarios` | the bounds on time in F2, F3, C1, C3 and L1 to L8 |
+//! | `ending` | L1, C1 and C3, at the end of a run |
 
 mod cancellation;
 mod fairness;
 mod safety;
 mod verdicts;
 
-use super::history::{History, Ms, Note, Violation, What};
+use super::history::{History, Violation, What};
 
 const VALIDATORS: &[fn(&History) -> Vec<Violation>] = &[
     safety::s1,
     safety::s2,
-    safety::in_sequence,
+    safety::s2_in_sequence,
     safety::s5,
     safety::s6,
     safety::s7,
@@ -28,21 +35,16 @@ const VALIDATORS: &[fn(&History) -> Vec<Violation>] = &[
 
 /// All violations in a history, including those of promises that its faults void.
 pub(super) fn violations(history: &History) -> impl Iterator<Item = Violation> {
-    let noted = history
-        .notes
-        .iter()
-        .filter_map(|Note { at, what }| match what {
-            What::Broken(promise, calls, what) => Some(broken(promise, *at, calls, what.clone())),
-            _ => None,
-        });
-    noted.chain(VALIDATORS.iter().flat_map(|validate| validate(history)))
-}
+    let mut found = Vec::new();
 
-fn broken(promise: &'static str, at: Ms, calls: &[u16], what: String) -> Violation {
-    Violation {
-        promise,
-        at,
-        what,
-        calls: calls.to_vec(),
+    for note in &history.notes {
+        if let What::Broken(promise, calls, what) = &note.what {
+            found.push(Violation::new(promise, note.at, calls, what.clone()));
+        }
     }
+    for validate in VALIDATORS {
+        found.extend(validate(history));
+    }
+
+    found.into_iter()
 }

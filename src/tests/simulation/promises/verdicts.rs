@@ -2,59 +2,99 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::broken;
-use crate::tests::simulation::history::{History, Note, Violation, What};
+use crate::tests::simulation::history::{History, Violation, What};
 
-/// `try_lock` reports a lock as held only if another call holds it or has requested it.
+/// L1: a try returns `None` only if it has overlapped with another request for its resource.
 pub(super) fn verdicts(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
-    // By resource and call: the nodes on which the call has a vote or a place.
-    let mut standing: BTreeMap<usize, BTreeMap<u16, BTreeSet<usize>>> = BTreeMap::new();
-    // The pending calls. One that stands aside is on no node.
-    let mut asking: BTreeSet<u16> = BTreeSet::new();
-    // By call: whether it has overlapped with another call for its resource.
-    let mut trying: BTreeMap<u16, bool> = BTreeMap::new();
-    for Note { at, what } in &history.notes {
-        match what {
-            What::Asks(call) => {
-                let resource = history.call(*call).resource;
-                let others = standing.entry(resource).or_default();
-                let asked = |other: &u16| history.call(*other).resource == resource;
-                let met = asking.iter().any(asked) || others.keys().any(|other| other != call);
-                trying.insert(*call, met);
-                for (other, met) in &mut trying {
-                    *met |= other != call && asked(other);
-                }
-                asking.insert(*call);
-            }
-            What::Had(call, _) | What::Failed(call, _) | What::Given(call) => {
-                asking.remove(call);
-            }
+    let mut requests = Requests {
+        history,
+        pending: BTreeSet::new(),
+        on_nodes: BTreeMap::new(),
+        alone: BTreeSet::new(),
+    };
+
+    for note in &history.notes {
+        match note.what {
+            What::Asks(call) => requests.begin(call),
             What::Votes { call, node, .. } | What::Queues { call, node, .. } => {
-                let resource = history.call(*call).resource;
-                let others = standing.entry(resource).or_default();
-                others.entry(*call).or_default().insert(*node);
-                for (other, met) in &mut trying {
-                    *met |= other != call && history.call(*other).resource == resource;
-                }
+                requests.enter_node(call, node);
             }
-            What::Out { call, node, .. } => {
-                let others = standing.entry(history.call(*call).resource).or_default();
-                if let Some(nodes) = others.get_mut(call) {
-                    nodes.remove(node);
-                    if nodes.is_empty() {
-                        others.remove(call);
-                    }
-                }
+            What::Out { call, node, .. } => requests.leave_node(call, node),
+            What::Had(call, _) | What::Failed(call, _) | What::Given(call) => {
+                requests.pending.remove(&call);
             }
-            What::NotHad(call) if asking.remove(call) && trying.get(call) == Some(&false) => {
-                let what = format!(
-                    "call {call} was told that the lock is held, and nobody held it or asked for it"
-                );
-                found.push(broken("verdicts", *at, &[*call], what));
+            What::NotHad(call) => {
+                let was_pending = requests.pending.remove(&call);
+                if was_pending && requests.alone.contains(&call) {
+                    let what = format!(
+                        "call {call} was told that the lock is held, and nobody held it or asked for it"
+                    );
+                    found.push(Violation::new("verdicts", note.at, &[call], what));
+                }
             }
             _ => {}
         }
     }
+
     found
+}
+
+/// The requests that a try could see at one point of a history.
+struct Requests<'a> {
+    history: &'a History,
+    /// The calls that have asked and not yet returned. One that stands aside is on no node.
+    pending: BTreeSet<u16>,
+    /// By resource and call: the nodes on which the call has a vote or a place.
+    on_nodes: BTreeMap<usize, BTreeMap<u16, BTreeSet<usize>>>,
+    /// The calls that have not overlapped with any other call for their resource.
+    alone: BTreeSet<u16>,
+}
+
+impl Requests<'_> {
+    fn begin(&mut self, call: u16) {
+        let history = self.history;
+        let is_rival = |other: &u16| history.are_for_same_resource(*other, call);
+        let has_pending_rival = self.pending.iter().any(is_rival);
+        let has_rival_on_nodes = self.on_nodes_for(call).keys().any(|other| *other != call);
+
+        if has_pending_rival || has_rival_on_nodes {
+            self.alone.remove(&call);
+        } else {
+            self.alone.insert(call);
+        }
+        self.show_to_rivals(call);
+        self.pending.insert(call);
+    }
+
+    fn enter_node(&mut self, call: u16, node: usize) {
+        let nodes = self.on_nodes_for(call).entry(call).or_default();
+        nodes.insert(node);
+        self.show_to_rivals(call);
+    }
+
+    fn leave_node(&mut self, call: u16, node: usize) {
+        let calls = self.on_nodes_for(call);
+        let Some(nodes) = calls.get_mut(&call) else {
+            return;
+        };
+
+        nodes.remove(&node);
+        if nodes.is_empty() {
+            calls.remove(&call);
+        }
+    }
+
+    /// Records that every other call for the resource of `call` may have seen it.
+    fn show_to_rivals(&mut self, call: u16) {
+        let history = self.history;
+        self.alone
+            .retain(|other| *other == call || !history.are_for_same_resource(*other, call));
+    }
+
+    /// What the nodes have of the calls for the resource of `call`.
+    fn on_nodes_for(&mut self, call: u16) -> &mut BTreeMap<u16, BTreeSet<usize>> {
+        let resource = self.history.call(call).resource;
+        self.on_nodes.entry(resource).or_default()
+    }
 }

@@ -1,7 +1,8 @@
 //! Scenarios check time bounds and the effects of single events while nothing else is going on.
 //!
 //! Each run ends with a few scenarios, on the nodes as the faults have left them. A minority of the
-//! nodes may be hung or down.
+//! nodes may be hung or down. A scenario that checks nothing itself sets a trap for the validators,
+//! which judge its history like any other.
 
 mod deaths;
 mod lease;
@@ -9,9 +10,9 @@ mod load;
 mod queue;
 mod tokens;
 
-use std::{future::Future, ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, select_all};
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
@@ -19,16 +20,16 @@ use tokio::{
 
 use super::{
     chaos,
-    history::{Call, Kind, Ms, Note, Settings, What},
+    history::{Call, Kind, Ms, Settings, What},
     life::{self, Life, Part},
     rng::SeededRng,
     routes::{self, NOTICED},
-    server::{Memory, SEMAPHORES, Server},
+    server::{Memory, SEMAPHORES, resource_name},
     stage::{Process, Stage},
-    work::Cut,
+    work::on_behalf_of,
     world::World,
 };
-use crate::{Error, LockGuard, LockRequest, Ticket, testing::network::Link};
+use crate::{LockGuard, LockRequest, Ticket, testing::network::Link};
 
 /// No scenario waits for longer than this.
 const NEVER: Duration = Duration::from_secs(60);
@@ -36,264 +37,131 @@ const NEVER: Duration = Duration::from_secs(60);
 /// The ttl of a request where it does not matter.
 const TTL: Ms = 4000;
 
-/// A call that waits, and where its guard arrives.
-type Waiting = (u16, oneshot::Receiver<Arc<LockGuard>>);
+/// For how long a node stays hung or down if it is to miss a whole scenario.
+const OUTAGE: Ms = 20_000;
 
-/// Plays one of these scenarios, chosen by weight, or the one that `SCENARIO` names.
-macro_rules! one_of {
-    ($scenario:ident, $($name:ident: $weight:literal),* $(,)?) => {{
-        let names = [$(vec![stringify!($name); $weight]),*].concat();
-        let drawn = $scenario.rng.pick(&names);
-        let name = std::env::var("SCENARIO").unwrap_or_else(|_| drawn.to_owned());
-        $scenario.note(What::Plays(name.clone()));
-        match &*name {
-            $(stringify!($name) => $scenario.$name().await,)*
-            other => panic!("there is no scenario {other}"),
+/// Each scenario of a run has a resource of its own, beginning with this one.
+const FIRST_RESOURCE: usize = 10;
+
+/// Where the guard of a waiting call arrives.
+type PendingGuard = oneshot::Receiver<Arc<LockGuard>>;
+
+/// Defines `SCENARIOS` and `Scenario::play` from one list of methods and their weights.
+macro_rules! scenarios {
+    ($($name:ident: $weight:literal,)*) => {
+        const SCENARIOS: &[(&str, u64)] = &[$((stringify!($name), $weight)),*];
+
+        impl Scenario<'_> {
+            async fn play(&mut self, name: &str) {
+                match name {
+                    $(stringify!($name) => self.$name().await,)*
+                    other => panic!("there is no scenario {other}"),
+                }
+            }
         }
-    }};
+    };
 }
 
-struct Scenario<'a> {
-    stage: &'a Stage,
-    rng: &'a mut SeededRng,
-    processes: &'a mut Vec<Process>,
-    resource: usize,
-    /// The most delay that the faulty minority may add.
-    sick: Ms,
-    /// The clients whose requests are shared.
-    readers: Vec<usize>,
+scenarios! {
+    dead_holder: 9,
+    dead_waiters: 6,
+    dead_process: 6,
+    dies_with_a_first_vote: 3,
+    push_after_expiry: 6,
+    dead_writer_between_readers: 3,
+    deleted_under_a_dead_reader: 3,
+    split_vote: 9,
+    split_beside_resets: 6,
+    split_by_pushes: 3,
+    quorum_comes_back: 3,
+    reaches_a_minority: 6,
+    answers_come_too_late: 6,
+    asks_a_minority: 3,
+    hasty_in_front: 3,
+    stands_still: 3,
+    hasty_attempt: 3,
+    late_taker: 6,
+    one_node_meddles: 6,
+    rolling_restart: 6,
+    restart_beside_a_minority_that_is_away: 6,
+    vote_given_twice: 9,
+    shifting_views: 9,
+    forgotten_token: 12,
+    old_snapshot: 6,
+    seldom_used_beside_a_far_clock: 6,
+    stalls_before_writing: 3,
+    asks_after_a_long_pause: 3,
+    vote_won_again_while_fencing: 9,
+    token_that_is_not_written: 3,
+    ticket_from_counters_ahead: 3,
+    permits_on_different_quorums: 3,
+    burst: 2,
+    crowd: 2,
+    looping: 4,
+    scan_beside_a_grace: 2,
+    dead_waiter_for_permits: 3,
+    one_token_for_two_names: 3,
 }
 
-/// Polls a future on behalf of a client, whose tasks it may start.
-async fn within_life<F: Future>(life: &Life, future: F) -> F::Output {
-    let mut future = std::pin::pin!(future);
-    std::future::poll_fn(|cx| life::within(life, || future.as_mut().poll(cx))).await
+/// The scenario that `SCENARIO` names, if that is set. Panics if there is no such scenario.
+pub(super) fn selected() -> Option<&'static str> {
+    let wanted = std::env::var("SCENARIO").ok()?;
+    let names: Vec<&str> = SCENARIOS.iter().map(|(name, _)| *name).collect();
+
+    match names.iter().find(|name| **name == wanted) {
+        Some(name) => Some(name),
+        None => panic!("there is no scenario {wanted} on independent servers, only {names:?}"),
+    }
 }
 
-/// Plays three scenarios, one after the other.
-pub(super) async fn run(stage: &Stage, rng: &mut SeededRng, processes: &mut Vec<Process>) {
+/// Plays three scenarios, one after the other. They are random, unless one is `selected`.
+pub(super) async fn run(
+    stage: &Stage,
+    selected: Option<&'static str>,
+    rng: &mut SeededRng,
+    processes: &mut Vec<Process>,
+) {
     sleep(stage.past_grace()).await;
+
     for turn in 0..3 {
+        // The draw is made in either case, so that the scenario gets the same numbers.
+        let drawn = rng.pick_weighted(SCENARIOS);
+        let name = selected.unwrap_or(drawn);
+        stage.sim.note(What::Plays(name.to_owned()));
+
         let mut scenario = Scenario {
             stage,
+            base: &stage.settings,
             rng,
             processes,
-            resource: 10 + turn,
-            sick: 0,
+            resource: FIRST_RESOURCE + turn,
+            minority_delay: 0,
             readers: Vec::new(),
         };
-        scenario.go().await;
+        scenario.play(name).await;
+
         stage.sim.with(chaos::heal);
         sleep(stage.past_grace()).await;
     }
 }
 
+struct Scenario<'a> {
+    stage: &'a Stage,
+    /// The settings of a client, unless the scenario gives it others.
+    base: &'a Settings,
+    rng: &'a mut SeededRng,
+    /// All clients of the run, by index.
+    processes: &'a mut Vec<Process>,
+    resource: usize,
+    /// The most delay that the faulty minority may add (L4).
+    minority_delay: Ms,
+    /// The clients whose requests are shared.
+    readers: Vec<usize>,
+}
+
 impl Scenario<'_> {
-    async fn go(&mut self) {
-        one_of! {
-            self,
-            dead_holder: 9, dead_waiters: 6, dead_process: 6, dies_with_a_first_vote: 3, push_after_expiry: 6,
-            dead_writer_between_readers: 3, deleted_under_a_dead_reader: 3, split_vote: 9,
-            split_beside_resets: 6, split_by_pushes: 3, quorum_comes_back: 3, reaches_a_minority: 6,
-            answers_come_too_late: 6, asks_a_minority: 3, hasty_in_front: 3, stands_still: 3, hasty_attempt: 3,
-            late_taker: 6, one_node_meddles: 6, rolling_restart: 6, restart_beside_a_minority_that_is_away: 6,
-            vote_given_twice: 9, shifting_views: 9, forgotten_token: 12, old_snapshot: 6,
-            seldom_used_beside_a_far_clock: 6, stalls_before_writing: 3, asks_after_a_long_pause: 3,
-            vote_won_again_while_fencing: 9,
-            token_that_is_not_written: 3, ticket_from_counters_ahead: 3, permits_on_different_quorums: 3, burst: 2, crowd: 2, looping: 4, scan_beside_a_grace: 2,
-            dead_waiter_for_permits: 3, one_token_for_two_names: 3,
-        }
-    }
-
-    /// Hangs or crashes a minority of the nodes, or does nothing.
-    fn minority_falls_sick(&mut self) {
-        let nodes = self.stage.settings().nodes;
-        let first = self.rng.below(nodes as u64) as usize;
-        let minority = nodes - self.stage.settings().quorum;
-        let kind = self.rng.below(3);
-        self.stage.sim.with(|world| {
-            for node in (0..minority).map(|place| (first + place) % nodes) {
-                let on = format!("node {node}, for a scenario");
-                match kind {
-                    0 => chaos::hang(world, node, 20_000, on),
-                    1 => chaos::crash(world, node, 20_000, Memory::Empty, on),
-                    _ => {}
-                }
-            }
-        });
-        if kind == 0 {
-            self.sick = self.stage.settings().node_timeout;
-        }
-    }
-
-    /// Adds a fresh client.
-    fn enter(&mut self) -> usize {
-        let settings = self.stage.settings().clone();
-        self.enter_with(settings)
-    }
-
-    fn enter_with(&mut self, settings: Settings) -> usize {
-        self.processes.push(self.stage.enter(
-            Settings {
-                room: 10_000,
-                ..settings
-            },
-            None,
-        ));
-        self.processes.len() - 1
-    }
-
-    fn dies(&self, process: usize) {
-        let on = format!("client {process}");
-        self.stage.sim.with(|world| chaos::die(world, process, on));
-    }
-
-    fn call(&self, client: usize, kind: Kind, ttl: Ms) -> u16 {
-        let shared = self.readers.contains(&client);
-        let call = Call {
-            shared,
-            ..Call::new(client, self.resource, kind, ttl)
-        };
-        self.stage.sim.with(|world| world.call(call))
-    }
-
-    fn request(&self, process: usize, ttl: Ms) -> LockRequest {
-        let lock = self.processes[process]
-            .redlock
-            .lock(self.name(), Duration::from_millis(ttl));
-        if self.readers.contains(&process) {
-            lock.shared()
-        } else {
-            lock
-        }
-    }
-
-    fn name(&self) -> String {
-        format!("r{}", self.resource)
-    }
-
-    fn spawn(&self, process: usize, task: impl Future<Output = ()> + Send + 'static) {
-        let life = &self.processes[process].life;
-        tokio::spawn(life.gate(Part::Callers, Box::pin(task)));
-    }
-
-    /// Requests the lock, with no time limit.
-    fn waits(&self, process: usize, ttl: Ms) -> Waiting {
-        self.asks(
-            process,
-            self.call(process, Kind::Lock, ttl),
-            self.request(process, ttl).wait_forever(),
-        )
-    }
-
-    /// Like `waits`, for `weight` of `limit` permits.
-    fn waits_for_permits(&self, process: usize, weight: u32, limit: u32) -> Waiting {
-        let resource = SEMAPHORES + self.resource;
-        let call = Call::new(process, resource, Kind::Lock, TTL);
-        let call = Call {
-            shared: true,
-            permits: Some((weight, limit)),
-            ..call
-        };
-        let semaphore = self.processes[process]
-            .redlock
-            .semaphore(format!("r{resource}"), limit);
-        let request = semaphore
-            .acquire_many(weight, Duration::from_millis(TTL))
-            .wait_forever();
-        let call = self.stage.sim.with(|world| world.call(call));
-        self.asks(process, call, request)
-    }
-
-    fn asks(
-        &self,
-        process: usize,
-        call: u16,
-        lock: impl Future<Output = Result<LockGuard, Error>> + Send + 'static,
-    ) -> Waiting {
-        let (answer, served) = oneshot::channel();
-        let sim = self.stage.sim.clone();
-        self.spawn(process, async move {
-            sim.note(What::Asks(call));
-            match Cut::new(lock, u64::MAX, call).await {
-                Some(Ok(guard)) => {
-                    let guard = Arc::new(guard);
-                    sim.follow(call, &guard);
-                    let _ = answer.send(guard);
-                }
-                _ => sim.note(What::Failed(call, String::new())),
-            }
-        });
-        (call, served)
-    }
-
-    async fn lock(&self, process: usize, ttl: Ms) -> (u16, Arc<LockGuard>) {
-        let (call, served) = self.waits(process, ttl);
-        (
-            call,
-            timeout(NEVER, served)
-                .await
-                .expect("in time")
-                .expect("a guard"),
-        )
-    }
-
-    async fn ticket(&self, process: usize, ttl: Ms) -> (u16, Ticket) {
-        let call = self.call(process, Kind::Enqueue, ttl);
-        let asked = self.request(process, ttl).enqueue();
-        let (answer, recorded) = oneshot::channel();
-        let sim = self.stage.sim.clone();
-        self.spawn(process, async move {
-            sim.note(What::Asks(call));
-            if let Some(Ok(ticket)) = Cut::new(asked, u64::MAX, call).await {
-                sim.note(What::Recorded(call));
-                let _ = answer.send(ticket);
-            }
-        });
-        (call, recorded.await.expect("a ticket"))
-    }
-
-    /// Tries the lock and releases it at once. Returns the call if the try failed.
-    async fn tries(&self, process: usize) -> Option<u16> {
-        let call = self.call(process, Kind::TryLock, 1000);
-        let (redlock, name) = (self.processes[process].redlock.clone(), self.name());
-        self.note(What::Asks(call));
-        let tries = redlock.try_lock(&name, Duration::from_secs(1));
-        let tries = Cut::new(tries, u64::MAX, call);
-        let had = match within_life(&self.processes[process].life, tries).await {
-            Some(Ok(Some(guard))) => {
-                let guard = Arc::new(guard);
-                self.stage.sim.follow(call, &guard);
-                self.releases(call, guard).await;
-                true
-            }
-            _ => false,
-        };
-        self.note(What::Given(call));
-        (!had).then_some(call)
-    }
-
-    async fn releases(&self, call: u16, guard: Arc<LockGuard>) {
-        self.stage.sim.look_at_guards();
-        self.note(What::Releases(call));
-        if let Some(guard) = Arc::into_inner(guard)
-            && guard.release().await.is_ok()
-        {
-            self.note(What::Confirmed(call));
-        }
-    }
-
-    fn let_go(&self, call: u16, guard: Arc<LockGuard>) {
-        self.stage.sim.look_at_guards();
-        self.note(What::Releases(call));
-        drop(guard);
-    }
-
-    async fn served(&self, waits: oneshot::Receiver<Arc<LockGuard>>) -> Option<Ms> {
-        let served = timeout(NEVER, waits).await;
-        served
-            .is_ok_and(|served| served.is_ok())
-            .then(|| self.now())
+    fn with_world<T>(&self, act: impl FnOnce(&mut World) -> T) -> T {
+        self.stage.sim.with(act)
     }
 
     fn now(&self) -> Ms {
@@ -304,113 +172,388 @@ impl Scenario<'_> {
         self.stage.sim.note(what);
     }
 
-    fn period(&self, ttl: Ms) -> Ms {
-        self.stage.settings().period(ttl)
+    // ---- Clients
+
+    /// Adds a fresh client, and returns its index.
+    fn add_client(&mut self) -> usize {
+        self.add_client_with(self.base.clone())
     }
 
-    fn poll(&self) -> Ms {
-        self.stage.settings().poll
+    /// Adds a client that has these settings, but never finds a queue full.
+    fn add_client_with(&mut self, settings: Settings) -> usize {
+        self.add_client_with_exactly(Settings {
+            queue_length: 10_000,
+            ..settings
+        })
     }
 
-    /// The duration of `many` round trips, plus the timer granularity.
-    fn round_trips(&self, many: Ms) -> Ms {
-        many * (2 * self.stage.settings().delay + 1) + 2
+    fn add_client_with_exactly(&mut self, settings: Settings) -> usize {
+        let process = self.stage.add_client(settings, None);
+        self.processes.push(process);
+        self.processes.len() - 1
     }
 
-    fn tell(
-        &self,
-        promise: &'static str,
-        calls: Vec<u16>,
-        from: Ms,
-        to: Option<Ms>,
-        bound: Ms,
-        what: &str,
-    ) {
-        let took = to.map_or(NEVER.as_millis() as Ms, |to| to - from);
-        if took > bound {
-            self.note(What::Broken(
-                promise,
-                calls,
-                format!("{what}: took {took} ms, may take {bound}"),
-            ));
-        }
-    }
-
-    /// In a run with readers, may make one of these clients a reader.
-    fn one_may_read(&mut self, processes: &[usize]) {
-        if self.stage.readers > 0 && self.rng.is(self.stage.readers) {
-            self.readers.push(self.rng.pick(processes));
-        }
-    }
-
-    fn reader(&mut self) -> usize {
-        let reader = self.enter();
+    fn add_reader(&mut self) -> usize {
+        let reader = self.add_client();
         self.readers.push(reader);
         reader
     }
 
-    /// Waits until the requests so far are in the queue on all nodes that reply.
-    async fn in_queue(&self) {
-        sleep(Duration::from_millis(self.round_trips(10) + self.sick)).await;
+    /// In a run with readers, may make one of these clients a reader.
+    fn let_one_read(&mut self, clients: &[usize]) {
+        let percent = self.stage.percent_readers;
+        if percent > 0 && self.rng.is(percent) {
+            self.readers.push(self.rng.pick(clients));
+        }
+    }
+
+    /// The usual settings, with this `fifo_ephemeral_ttl`.
+    fn with_ephemeral_ttl(&self, ephemeral_ttl: Ms) -> Settings {
+        Settings {
+            ephemeral_ttl,
+            ..self.base.clone()
+        }
     }
 
     /// Settings that tolerate this message delay.
     fn patient(&self, delay: Ms) -> Settings {
-        let base = self.stage.settings();
         Settings {
-            delay: delay.max(base.delay),
+            delay: delay.max(self.base.delay),
             node_timeout: 500,
-            ephemeral: base.ephemeral.max(20 * delay),
-            ..base.clone()
+            ephemeral_ttl: self.base.ephemeral_ttl.max(20 * delay),
+            ..self.base.clone()
+        }
+    }
+
+    fn spawn(&self, client: usize, task: impl Future<Output = ()> + Send + 'static) {
+        self.processes[client].life.spawn(Part::Callers, task);
+    }
+
+    // ---- Calls
+
+    /// Adds a call for the scenario's lock to the history, and returns its number.
+    fn new_call(&self, client: usize, kind: Kind, ttl: Ms) -> u16 {
+        let call = Call {
+            shared: self.readers.contains(&client),
+            ..Call::new(client, self.resource, kind, ttl)
+        };
+        self.with_world(|world| world.call(call))
+    }
+
+    /// A request for the scenario's lock.
+    fn request(&self, client: usize, ttl: Ms) -> LockRequest {
+        let redlock = &self.processes[client].redlock;
+        let request = redlock.lock(resource_name(self.resource), Duration::from_millis(ttl));
+
+        if self.readers.contains(&client) {
+            request.shared()
+        } else {
+            request
+        }
+    }
+
+    /// Requests the lock on a task of the client, with no time limit.
+    fn start_waiting(&self, client: usize, ttl: Ms) -> (u16, PendingGuard) {
+        let call = self.new_call(client, Kind::Lock, ttl);
+        let request = self.request(client, ttl);
+        (call, self.spawn_request(client, call, request))
+    }
+
+    /// Like `start_waiting`, for `weight` of `limit` permits.
+    fn start_waiting_for_permits(
+        &self,
+        client: usize,
+        weight: u32,
+        limit: u32,
+    ) -> (u16, PendingGuard) {
+        let resource = SEMAPHORES + self.resource;
+        let call = Call::new(client, resource, Kind::Lock, TTL).for_permits(weight, limit);
+        let call = self.with_world(|world| world.call(call));
+
+        let redlock = &self.processes[client].redlock;
+        let semaphore = redlock.semaphore(resource_name(resource), limit);
+        let request = semaphore.acquire_many(weight, Duration::from_millis(TTL));
+        (call, self.spawn_request(client, call, request))
+    }
+
+    /// Awaits `request` on a task of the client, with no time limit, and follows its guard.
+    fn spawn_request(&self, client: usize, call: u16, request: LockRequest) -> PendingGuard {
+        let request = request.wait_forever();
+        let (sender, pending) = oneshot::channel();
+        let sim = self.stage.sim.clone();
+
+        self.spawn(client, async move {
+            sim.note(What::Asks(call));
+            let Ok(guard) = on_behalf_of(call, request).await else {
+                sim.note(What::Failed(call, String::new()));
+                return;
+            };
+
+            let guard = Arc::new(guard);
+            sim.follow(call, &guard);
+            let _ = sender.send(guard);
+        });
+
+        pending
+    }
+
+    /// Takes the lock. Panics if that fails.
+    async fn lock(&self, client: usize, ttl: Ms) -> (u16, Arc<LockGuard>) {
+        let (call, pending) = self.start_waiting(client, ttl);
+        let guard = guard_from(pending).await.expect("a guard in time");
+        (call, guard)
+    }
+
+    /// Takes the lock and releases it, so that the validators see one more token.
+    async fn lock_and_release(&self, client: usize, ttl: Ms) {
+        let (call, guard) = self.lock(client, ttl).await;
+        self.release(call, guard).await;
+    }
+
+    /// Takes a ticket. Panics if that fails.
+    async fn enqueue(&self, client: usize, ttl: Ms) -> (u16, Ticket) {
+        let call = self.new_call(client, Kind::Enqueue, ttl);
+        let enqueue = self.request(client, ttl).enqueue();
+        let (sender, recorded) = oneshot::channel();
+        let sim = self.stage.sim.clone();
+
+        self.spawn(client, async move {
+            sim.note(What::Asks(call));
+            if let Ok(ticket) = on_behalf_of(call, enqueue).await {
+                sim.note(What::Recorded(call));
+                let _ = sender.send(ticket);
+            }
+        });
+
+        (call, recorded.await.expect("a ticket"))
+    }
+
+    /// Waits for a ticket's turn, and drops the guard at once.
+    async fn take_turn(&self, call: u16, ticket: &mut Ticket) {
+        let outcome = timeout(NEVER, on_behalf_of(call, ticket.acquire())).await;
+        let guard = outcome.ok().and_then(Result::ok);
+        self.stage.sim.give_up(call, guard);
+    }
+
+    /// Tries the lock, and releases it at once. The try may fail.
+    async fn try_and_release(&self, client: usize) {
+        const TRY_TTL: Ms = 1000;
+
+        let call = self.new_call(client, Kind::TryLock, TRY_TTL);
+        let outcome = self.try_lock(client, call, TRY_TTL).await;
+        self.end_try(call, outcome).await;
+    }
+
+    /// Makes the try `call`, and returns its guard if it gets one.
+    async fn try_lock(&self, client: usize, call: u16, ttl: Ms) -> Option<LockGuard> {
+        let Process { redlock, life } = &self.processes[client];
+        let name = resource_name(self.resource);
+
+        self.note(What::Asks(call));
+        let attempt = redlock.try_lock(&name, Duration::from_millis(ttl));
+        let outcome = within_life(life, on_behalf_of(call, attempt)).await;
+        outcome.ok().flatten()
+    }
+
+    /// Releases the guard of a try, if it has got one, and notes the end of the call.
+    async fn end_try(&self, call: u16, guard: Option<LockGuard>) {
+        if let Some(guard) = guard {
+            let guard = Arc::new(guard);
+            self.stage.sim.follow(call, &guard);
+            self.release(call, guard).await;
+        }
+        self.note(What::Given(call));
+    }
+
+    /// Releases a guard, and waits for the confirmation.
+    async fn release(&self, call: u16, guard: Arc<LockGuard>) {
+        self.stage.sim.note_release(call);
+        let Some(guard) = Arc::into_inner(guard) else {
+            return;
+        };
+
+        let outcome = guard.release().await;
+        if outcome.is_ok() {
+            self.note(What::Confirmed(call));
+        }
+    }
+
+    /// Waits for the guard of a call, and releases it if it comes.
+    async fn release_when_served(&self, call: u16, pending: PendingGuard) {
+        if let Some(guard) = guard_from(pending).await {
+            self.release(call, guard).await;
+        }
+    }
+
+    fn drop_guard(&self, call: u16, guard: Arc<LockGuard>) {
+        self.stage.sim.note_release(call);
+        drop(guard);
+    }
+
+    // ---- Time, and its bounds
+
+    /// Waits for a guard, and drops it. Returns when it came, or `None` if it did not.
+    async fn served_at(&self, pending: PendingGuard) -> Option<Ms> {
+        drop(guard_from(pending).await?);
+        Some(self.now())
+    }
+
+    /// Waits until the requests so far are in the queue on all nodes that reply.
+    async fn let_queue_settle(&self) {
+        sleep_ms(self.round_trips(10) + self.minority_delay).await;
+    }
+
+    /// The duration of `count` round trips, plus the timer granularity.
+    fn round_trips(&self, count: Ms) -> Ms {
+        count * self.base.round_trip() + 2
+    }
+
+    /// The lease period for `ttl`, on a node whose clock is slow.
+    fn longest_period(&self, ttl: Ms) -> Ms {
+        with_drift(self.base.period(ttl))
+    }
+
+    /// Reports `promise` as broken if more than `bound` has passed from `start` to `end`. An `end`
+    /// of `None` has never come.
+    fn check_time(
+        &self,
+        promise: &'static str,
+        calls: &[u16],
+        start: Ms,
+        end: Option<Ms>,
+        bound: Ms,
+        what: &str,
+    ) {
+        let took = end.map_or(NEVER.as_millis() as Ms, |end| end - start);
+        self.check_at_most(promise, calls, took, bound, what);
+    }
+
+    /// Reports `promise` as broken if the lease of `guard` is over.
+    fn check_held(&self, promise: &'static str, calls: &[u16], guard: &LockGuard, what: &str) {
+        let losses = u64::from(!guard.is_held());
+        self.check_at_most(promise, calls, losses, 0, what);
+    }
+
+    /// Reports `promise` as broken if a time or a count is above `bound`.
+    fn check_at_most(
+        &self,
+        promise: &'static str,
+        calls: &[u16],
+        value: u64,
+        bound: u64,
+        what: &str,
+    ) {
+        if value > bound {
+            let what = format!("{what}: took {value} ms, may take {bound}");
+            self.with_world(|world| world.broken(promise, calls, what));
+        }
+    }
+
+    // ---- Faults
+
+    fn kill(&self, client: usize) {
+        self.with_world(|world| chaos::die(world, client, format!("client {client}")));
+    }
+
+    fn pause(&self, client: usize, duration: Ms, description: String) {
+        self.with_world(|world| chaos::pause(world, client, duration, description));
+    }
+
+    fn hang(&self, node: usize, duration: Ms) {
+        self.with_world(|world| chaos::hang(world, node, duration, format!("node {node}")));
+    }
+
+    /// Restarts a node at once, with no data.
+    fn restart(&self, node: usize) {
+        self.crash(node, 0, "for a scenario");
+    }
+
+    /// Kills a node, and starts it again after `downtime`, with no data.
+    fn crash(&self, node: usize, downtime: Ms, remark: &str) {
+        let description = format!("node {node}, {remark}");
+        self.with_world(|world| chaos::crash(world, node, downtime, Memory::Empty, description));
+    }
+
+    /// Hangs or crashes a minority of the nodes, or does nothing.
+    fn maybe_fail_minority(&mut self) {
+        let nodes = self.base.nodes;
+        let first = self.rng.index(nodes);
+        let minority = (first..first + self.base.minority()).map(|node| node % nodes);
+
+        match self.rng.below(3) {
+            0 => {
+                for node in minority {
+                    let description = format!("node {node}, for a scenario");
+                    self.with_world(|world| chaos::hang(world, node, OUTAGE, description));
+                }
+                self.minority_delay = self.base.node_timeout;
+            }
+            1 => {
+                for node in minority {
+                    self.crash(node, OUTAGE, "for a scenario");
+                }
+            }
+            _ => {}
         }
     }
 
     /// Sets the delay of a client's link to each node. The delay counts as healthy.
-    fn slow(&mut self, client: usize, mut delay: impl FnMut(usize) -> (Ms, Ms)) {
-        for node in 0..self.stage.settings().nodes {
-            self.stage.sim.with(|world| {
-                world.routes[client][node].sound = routes::link(delay(node));
+    fn set_delays(&self, client: usize, mut delay_to: impl FnMut(usize) -> Ms) {
+        for node in 0..self.base.nodes {
+            let delay = delay_to(node);
+            self.with_world(|world| {
+                world.routes[client][node].sound = routes::link((delay, delay));
                 world.mend(client, node);
             });
         }
     }
 
     /// Changes the link between a client and each node.
-    fn change_links(&mut self, client: usize, mut change: impl FnMut(&mut Link, &mut SeededRng)) {
-        for node in 0..self.stage.settings().nodes {
-            let rng = &mut *self.rng;
-            self.stage
-                .sim
-                .with(|world| world.change_link(client, node, |link| change(link, rng)));
+    fn change_links(&self, client: usize, change: impl Fn(&mut Link)) {
+        for node in 0..self.base.nodes {
+            self.with_world(|world| world.change_link(client, node, &change));
         }
     }
 
-    /// Drops everything between a client and these nodes, or stops doing so.
-    fn cut(&self, process: usize, nodes: Range<usize>, is_cut: bool) {
+    /// Drops everything between a client and these nodes.
+    fn cut(&self, client: usize, nodes: Range<usize>) {
         for node in nodes {
-            self.stage.sim.with(|world| {
-                world.change_link(process, node, |it| {
-                    (it.blocks_commands, it.blocks_replies) = (is_cut, is_cut)
-                });
-                world.note(What::Cut {
-                    client: process,
-                    node,
-                    is_cut,
-                });
-            });
+            self.set_cut(client, node, true);
         }
     }
 
-    /// Restarts a node at once, with no data.
-    fn restarts(&self, node: usize) {
-        let on = format!("node {node}, for a scenario");
-        let crash = |world: &mut World| chaos::crash(world, node, 0, Memory::Empty, on);
-        self.stage.sim.with(crash);
+    /// Drops everything between a client and a node, or stops doing so.
+    fn set_cut(&self, client: usize, node: usize, is_cut: bool) {
+        self.with_world(|world| {
+            world.change_link(client, node, |link| {
+                link.blocks_commands = is_cut;
+                link.blocks_replies = is_cut;
+            });
+            world.note(What::Cut {
+                client,
+                node,
+                is_cut,
+            });
+        });
     }
+}
 
-    fn hangs(&self, node: usize, duration: Ms) {
-        self.stage
-            .sim
-            .with(|world| chaos::hang(world, node, duration, format!("node {node}")));
-    }
+/// The guard of a waiting call, unless the call fails or takes too long.
+async fn guard_from(pending: PendingGuard) -> Option<Arc<LockGuard>> {
+    timeout(NEVER, pending).await.ok()?.ok()
+}
+
+/// How long `duration` lasts on a clock that is 1 % slow.
+fn with_drift(duration: Ms) -> Ms {
+    duration + duration / 100
+}
+
+async fn sleep_ms(duration: Ms) {
+    sleep(Duration::from_millis(duration)).await;
+}
+
+/// Polls a future on behalf of a client, whose tasks it may start.
+async fn within_life<F: Future>(life: &Life, future: F) -> F::Output {
+    let mut future = std::pin::pin!(future);
+    std::future::poll_fn(|cx| life::within(life, || future.as_mut().poll(cx))).await
 }

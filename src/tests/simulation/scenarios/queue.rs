@@ -4,174 +4,209 @@ use std::cell::RefCell;
 
 use super::*;
 
+/// One worker's turn with the lock.
+struct Turn {
+    worker: usize,
+    call: u16,
+}
+
+/// A holder and two waiters, of which the first is about to be impaired.
+struct Lineup {
+    holder_call: u16,
+    guard: Arc<LockGuard>,
+    front_client: usize,
+    front_call: u16,
+    front_ticket: Ticket,
+    next_call: u16,
+    next_pending: PendingGuard,
+}
+
 impl Scenario<'_> {
     /// Equal turns: workers take the lock, or permits, in a loop. Their counts of turns stay within
     /// one of each other. Workers that hold permits together may requeue in any order, so for them
     /// it is enough that none waits for two whole rounds.
     pub(super) async fn looping(&mut self) {
-        let most = self.rng.pick(&[4, 4, 12, 12, 12, 100]);
-        let workers = self.rng.between(most * 2 / 3, most) as usize;
-        let limit = self
-            .rng
-            .pick(&[None, None, Some(1), Some(if workers < 8 { 1 } else { 3 })]);
+        let most_workers = self.rng.pick(&[4, 4, 12, 12, 12, 100]);
+        let workers = self.rng.between(most_workers * 2 / 3, most_workers) as usize;
+        let wide_limit = if workers < 8 { 1 } else { 3 };
+        let limit = self.rng.pick(&[None, None, Some(1), Some(wide_limit)]);
+
+        // The order must hold beyond `fifo_queue_length`, too (R10).
         let settings = Settings {
-            room: self.rng.pick(&[2, 64]),
-            ..self.stage.settings().clone()
+            queue_length: self.rng.pick(&[2, 64]),
+            ..self.base.clone()
         };
-        let processes =
-            self.processes.len()..self.processes.len() + self.rng.between(1, 3) as usize;
-        self.processes.extend(
-            processes
-                .clone()
-                .map(|_| self.stage.enter(settings.clone(), None)),
-        );
-        let (turns, works) = (
-            RefCell::new(Vec::new()),
-            self.rng.millis(self.round_trips(3)),
-        );
-        let (this, all) = (&*self, 4 * workers);
+        let mut clients = Vec::new();
+        for _ in 0..self.rng.between(1, 3) {
+            clients.push(self.add_client_with_exactly(settings.clone()));
+        }
+
+        let work_time = self.rng.millis(self.round_trips(3));
+        let wanted = 4 * workers;
+        let turns = self
+            .take_turns(&clients, workers, limit, work_time, wanted)
+            .await;
+
+        let is_exclusive = matches!(limit, None | Some(1));
+        let judged = &turns[..wanted.min(turns.len())];
+        let (counts, gap) = widest_gap(judged, workers, is_exclusive);
+        // F1 does not order a request that is made before another is recorded. If two such swap,
+        // one gains a turn.
+        let allowed_gap = if is_exclusive && self.have_two_swapped(&turns) {
+            2
+        } else {
+            1
+        };
+
+        let calls: Vec<u16> = turns.iter().take(12).map(|turn| turn.call).collect();
+        let what =
+            format!("{workers} workers, {limit:?} permits, turns {counts:?}; the widest gap");
+        if turns.len() < wanted {
+            self.check_time("equal turns", &calls, 0, None, allowed_gap, &what);
+        } else {
+            self.check_at_most("equal turns", &calls, gap, allowed_gap, &what);
+        }
+    }
+
+    /// Lets each worker loop until there have been `wanted` turns, and returns those in order. The
+    /// workers take one of `limit` permits, or the lock if there is no limit.
+    async fn take_turns(
+        &self,
+        clients: &[usize],
+        workers: usize,
+        limit: Option<u32>,
+        work_time: Duration,
+        wanted: usize,
+    ) -> Vec<Turn> {
+        let turns = RefCell::new(Vec::new());
+
         let work = async |worker: usize| {
-            while turns.borrow().len() < all {
-                let process = processes.start + worker % processes.len();
-                let (call, waits) = match limit {
-                    Some(limit) => this.waits_for_permits(process, 1, limit),
-                    None => this.waits(process, TTL),
+            let client = clients[worker % clients.len()];
+            while turns.borrow().len() < wanted {
+                let (call, pending) = match limit {
+                    Some(limit) => self.start_waiting_for_permits(client, 1, limit),
+                    None => self.start_waiting(client, TTL),
                 };
-                let guard = waits.await.expect("a guard");
-                turns.borrow_mut().push((worker, call));
-                sleep(works).await;
-                this.let_go(call, guard);
+                let guard = pending.await.expect("a guard");
+
+                turns.borrow_mut().push(Turn { worker, call });
+                sleep(work_time).await;
+                self.drop_guard(call, guard);
             }
         };
         let _ = timeout(2 * NEVER, join_all((0..workers).map(work))).await;
-        let (turns, mut counts, mut gap) = (turns.take(), vec![0; workers], 0);
-        let mut last = vec![0; workers];
-        for (turn, (worker, _)) in turns.iter().take(all).enumerate() {
-            (counts[*worker], last[*worker]) = (counts[*worker] + 1, turn);
-            gap = gap.max(match limit {
-                None | Some(1) => counts[*worker] - counts.iter().min().unwrap(),
-                Some(_) => ((turn - last.iter().min().unwrap()) / workers) as Ms,
-            });
-        }
-        let what =
-            format!("{workers} workers, {limit:?} permits, turns {counts:?}; the widest gap");
-        let calls = turns.iter().take(12).map(|(_, call)| *call).collect();
-        // F1 does not order a request that is made before another is recorded. If two such swap,
-        // one gains a turn.
-        let asked = |call: u16| self.stage.sim.with(|world| world.history.call(call).asked);
-        let has_swapped = |pair: &[(usize, u16)]| {
-            (1..=self.round_trips(2)).contains(&asked(pair[0].1).saturating_sub(asked(pair[1].1)))
-        };
-        let most =
-            1 + Ms::from(matches!(limit, None | Some(1)) && turns.windows(2).any(has_swapped));
-        self.tell(
-            "equal turns",
-            calls,
-            0,
-            (turns.len() >= all).then_some(gap),
-            most,
-            &what,
-        );
+
+        turns.take()
     }
 
-    /// L3: a split vote resolves in a few round trips.
+    /// Whether some call was served right before one that had asked only a moment earlier.
+    fn have_two_swapped(&self, turns: &[Turn]) -> bool {
+        let asked_at = |turn: &Turn| self.with_world(|world| world.history.call(turn.call).asked);
+        let moment = 1..=self.round_trips(2);
+
+        turns.iter().zip(turns.iter().skip(1)).any(|(turn, next)| {
+            let head_start = asked_at(turn).saturating_sub(asked_at(next));
+            moment.contains(&head_start)
+        })
+    }
+
+    /// L3: several clients ask at once, and split the vote. One of them wins in a few round trips.
     pub(super) async fn split_vote(&mut self) {
-        self.minority_falls_sick();
-        let mut calls = Vec::new();
-        let mut waiting = Vec::new();
+        self.maybe_fail_minority();
         let start = self.now();
+
+        let mut calls = Vec::new();
+        let mut pending = Vec::new();
         for _ in 0..self.rng.between(2, 5) {
-            let process = self.enter();
-            self.one_may_read(&[process]);
-            let (call, waits) = self.waits(process, 4000);
+            let client = self.add_client();
+            self.let_one_read(&[client]);
+            let (call, guard) = self.start_waiting(client, TTL);
             calls.push(call);
-            waiting.push(waits);
+            pending.push(guard);
         }
-        let mut served = None;
-        let mut one = Box::pin(futures::future::select_all(waiting));
-        if let Ok((first, ..)) = timeout(NEVER, &mut one).await {
-            served = first.ok().map(|_| self.now());
-        }
-        let bound = self.round_trips(8) + self.sick;
-        self.tell("L3", calls, start, served, bound, "several asked at once");
+
+        let winner = timeout(NEVER, select_all(pending)).await;
+        let served = matches!(winner, Ok((Ok(_), ..))).then(|| self.now());
+        drop(winner);
+
+        let bound = self.round_trips(8) + self.minority_delay;
+        self.check_time("L3", &calls, start, served, bound, "several asked at once");
     }
 
     /// C2: connections break during give-backs, so a node may run one after the request has
     /// regained its vote. Every waiter is still served.
     pub(super) async fn split_beside_resets(&mut self) {
-        let asking = self.rng.between(4, 8);
-        let processes: Vec<usize> = (0..asking).map(|_| self.enter()).collect();
-        let mut waiting: Vec<_> = processes
+        let contenders = self.rng.between(4, 8);
+        let clients: Vec<usize> = (0..contenders).map(|_| self.add_client()).collect();
+        let waiting = clients
             .iter()
-            .map(|process| self.waits(*process, 4000))
-            .collect();
-        let nodes = self.stage.settings().nodes;
+            .map(|client| self.start_waiting(*client, TTL));
+        let (mut calls, mut pending): (Vec<u16>, Vec<PendingGuard>) = waiting.unzip();
+
         for _ in 0..12 {
-            let pause = self.rng.millis(self.round_trips(1));
-            sleep(pause).await;
-            let mut breaks = Vec::new();
-            for process in &processes {
-                for node in 0..nodes {
+            sleep(self.rng.millis(self.round_trips(1))).await;
+            for &client in &clients {
+                for node in 0..self.base.nodes {
                     if self.rng.is(50) {
-                        breaks.push((*process, node));
+                        self.with_world(|world| world.reset(client, node));
                     }
                 }
             }
-            self.stage.sim.with(|world| {
-                for (process, node) in breaks {
-                    world.reset(process, node);
-                }
-            });
         }
-        while !waiting.is_empty() {
-            let (calls, waits): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
-            let next = timeout(NEVER, futures::future::select_all(waits)).await;
-            let Ok((Ok(guard), first, rest)) = next else {
+
+        while !pending.is_empty() {
+            let next = timeout(NEVER, select_all(pending)).await;
+            let Ok((Ok(guard), index, rest)) = next else {
                 return;
             };
-            let mut calls = calls;
-            // Remove the call in the same way as `select_all` removes its future.
-            self.releases(calls.swap_remove(first), guard).await;
-            waiting = calls.into_iter().zip(rest).collect();
+            pending = rest;
+
+            // The call is removed in the same way as `select_all` has removed its future.
+            let call = calls.swap_remove(index);
+            self.release(call, guard).await;
         }
     }
 
     /// L3: a ticket comes back while a release is on its way, so that the nodes push their votes to
     /// different waiters.
     pub(super) async fn split_by_pushes(&mut self) {
+        // The waiters poll so seldom that only the pushes can resolve the split in time.
         let seldom = Settings {
-            poll: 5000,
-            ephemeral: 3000,
+            poll_interval: 5000,
+            ephemeral_ttl: 3000,
             ..self.patient(1)
         };
-        let Settings { nodes, quorum, .. } = seldom;
-        let way = self.round_trips(1);
-        let holder = self.enter_with(self.patient(way));
-        let [earlier, later] = [seldom.clone(), seldom].map(|it| self.enter_with(it));
-        for process in [holder, earlier, later] {
-            self.cut(process, quorum..nodes, true);
+        let delay = self.round_trips(1);
+        let holder = self.add_client_with(self.patient(delay));
+        let earlier = self.add_client_with(seldom.clone());
+        let later = self.add_client_with(seldom);
+        for client in [holder, earlier, later] {
+            self.cut(client, self.base.quorum..self.base.nodes);
         }
-        let (call, mut ticket) = self.ticket(earlier, TTL).await;
-        self.note(What::Unpolled(call));
-        let (first, guard) = self.lock(holder, TTL).await;
-        let (second, _waits) = self.waits(later, TTL);
-        self.in_queue().await;
-        self.slow(holder, |node| if node == 0 { (0, 0) } else { (way, way) });
+
+        // The earliest ticket stands aside, because nobody polls it (C4).
+        let (earlier_call, mut ticket) = self.enqueue(earlier, TTL).await;
+        self.note(What::Unpolled(earlier_call));
+        let (holder_call, guard) = self.lock(holder, TTL).await;
+        let (later_call, _pending) = self.start_waiting(later, TTL);
+        self.let_queue_settle().await;
+
+        // The release reaches one node before the ticket is back, and the others after it.
+        self.set_delays(holder, |node| if node == 0 { 0 } else { delay });
         let start = self.now();
-        let comes_back = async {
-            sleep(Duration::from_millis(1)).await;
-            self.note(What::Polled(call));
-            let guard = timeout(NEVER, Cut::new(ticket.acquire(), u64::MAX, call)).await;
-            self.stage
-                .sim
-                .gives_up(call, guard.ok().flatten().and_then(Result::ok));
+        let come_back = async {
+            sleep_ms(1).await;
+            self.note(What::Polled(earlier_call));
+            self.take_turn(earlier_call, &mut ticket).await;
             self.now()
         };
-        let ((), served) = join(self.releases(first, guard), comes_back).await;
+        let ((), served) = join(self.release(holder_call, guard), come_back).await;
+
         let bound = 10 + self.round_trips(8);
-        self.tell(
+        let calls = [earlier_call, later_call];
+        self.check_time(
             "L3",
-            vec![call, second],
+            &calls,
             start,
             Some(served),
             bound,
@@ -179,30 +214,34 @@ impl Scenario<'_> {
         );
     }
 
-    /// L1: there is progress as soon as a quorum can be reached.
+    /// L1: all nodes hang, and the holder leaves meanwhile. The waiter is served as soon as a
+    /// quorum can be reached.
     pub(super) async fn quorum_comes_back(&mut self) {
-        let (holder, waiter) = (self.enter(), self.enter());
+        const RECONNECT: Ms = 1000;
+        const RELEASE_RETRY: Ms = 1200;
+
+        let holder = self.add_client();
+        let waiter = self.add_client();
         let (first, guard) = self.lock(holder, 500).await;
-        let (second, waits) = self.waits(waiter, 500);
-        sleep(Duration::from_millis(50 + self.round_trips(2))).await;
-        let lasts = self.rng.between(200, 3000);
-        self.stage.sim.with(|world| {
-            for node in 0..world.servers.len() {
-                chaos::hang(world, node, lasts, format!("node {node}"));
-            }
-        });
-        let gone = self.rng.millis(lasts);
-        sleep(gone).await;
-        self.let_go(first, guard);
-        sleep(Duration::from_millis(lasts)).await;
+        let (second, pending) = self.start_waiting(waiter, 500);
+        sleep_ms(50 + self.round_trips(2)).await;
+
+        let outage = self.rng.between(200, 3000);
+        for node in 0..self.base.nodes {
+            self.hang(node, outage);
+        }
+        sleep(self.rng.millis(outage)).await;
+        self.drop_guard(first, guard);
+        sleep_ms(outage).await;
+
         let back = self.now();
-        let served = self.served(waits).await;
-        let settings = self.stage.settings();
+        let served = self.served_at(pending).await;
+
         // The client reconnects, and the previous lease expires or is released.
-        let bound = 1000 + settings.slack() + settings.ephemeral + 1200;
-        self.tell(
+        let bound = RECONNECT + self.base.max_lag() + self.base.ephemeral_ttl + RELEASE_RETRY;
+        self.check_time(
             "L1",
-            vec![first, second],
+            &[first, second],
             back,
             served,
             bound,
@@ -213,150 +252,244 @@ impl Scenario<'_> {
     /// L1: a waiter that reaches only a minority of the nodes has some of the votes. The others are
     /// still served.
     pub(super) async fn reaches_a_minority(&mut self) {
-        let (holder, process, next) = (self.enter(), self.enter(), self.enter());
-        let (first, guard) = self.lock(holder, 4000).await;
-        let (call, ticket) = self.ticket(process, 4000).await;
-        let (second, waits) = self.waits(next, 4000);
-        sleep(Duration::from_millis(100 + self.round_trips(4))).await;
-        let reached = self.cut_off(process);
+        let holder = self.add_client();
+        let front = self.add_client();
+        let next = self.add_client();
+        let lineup = self.line_up(holder, front, next).await;
+
+        let reached = self.cut_off_from_quorum(front);
         let what = format!("a waiter in front reached {reached} nodes");
-        self.next_is_served(
-            process,
-            (call, ticket),
-            (first, guard),
-            (second, waits),
-            (0, &what),
-        )
-        .await;
+        self.check_next_is_served(lineup, 0, &what).await;
     }
 
     /// L1: a waiter's round trip has grown beyond its `node_timeout`, so it never learns of its
-    /// votes.
+    /// votes. The waiter behind it is still served.
     pub(super) async fn answers_come_too_late(&mut self) {
-        let (holder, next) = (self.enter(), self.enter());
-        let timeout = self.rng.between(50, 250);
-        let way = timeout / 2 + self.rng.between(1, 40);
-        let settings = Settings {
-            delay: way,
-            node_timeout: timeout,
-            ..self.stage.settings().clone()
-        };
-        let process = self.enter_with(settings);
-        let (first, guard) = self.lock(holder, 4000).await;
-        let (call, ticket) = self.ticket(process, 4000).await;
-        let (second, waits) = self.waits(next, 4000);
-        sleep(Duration::from_millis(100 + self.round_trips(4))).await;
-        self.slow(process, |_| (way, way));
-        let what = format!(
-            "a waiter in front gave answers {timeout} ms, and they took {}",
-            2 * way
+        let holder = self.add_client();
+        let next = self.add_client();
+        let node_timeout = self.rng.between(50, 250);
+        let delay = node_timeout / 2 + self.rng.between(1, 40);
+        let front = self.add_client_with(Settings {
+            delay,
+            node_timeout,
+            ..self.base.clone()
+        });
+        let lineup = self.line_up(holder, front, next).await;
+
+        self.set_delays(front, |_| delay);
+        let round_trip = 2 * delay;
+        let what =
+            format!("a waiter in front gave answers {node_timeout} ms, and they took {round_trip}");
+        self.check_next_is_served(lineup, delay, &what).await;
+    }
+
+    /// Lets `holder` take the lock, and queues `front` and `next` behind it.
+    async fn line_up(&self, holder: usize, front: usize, next: usize) -> Lineup {
+        let (holder_call, guard) = self.lock(holder, TTL).await;
+        let (front_call, front_ticket) = self.enqueue(front, TTL).await;
+        let (next_call, next_pending) = self.start_waiting(next, TTL);
+        sleep_ms(100 + self.round_trips(4)).await;
+
+        Lineup {
+            holder_call,
+            guard,
+            front_client: front,
+            front_call,
+            front_ticket,
+            next_call,
+            next_pending,
+        }
+    }
+
+    /// Releases the lock, and checks that the second waiter gets it as soon as if the first were
+    /// dead. `front_delay` is the first waiter's one-way delay, if it has been slowed down.
+    async fn check_next_is_served(&mut self, lineup: Lineup, front_delay: Ms, what: &str) {
+        let Lineup {
+            front_client,
+            front_call,
+            mut front_ticket,
+            ..
+        } = lineup;
+        sleep(self.rng.millis(3000)).await;
+
+        // The first waiter either waits for its turn, or keeps its ticket unpolled to the end.
+        let is_polled = self.rng.is(50);
+        if !is_polled {
+            self.note(What::Unpolled(front_call));
+        }
+        let sim = self.stage.sim.clone();
+        let (end, has_ended) = oneshot::channel::<()>();
+        self.spawn(front_client, async move {
+            if is_polled {
+                let outcome = on_behalf_of(front_call, front_ticket.acquire()).await;
+                sim.give_up(front_call, outcome.ok());
+            } else {
+                let _ = has_ended.await;
+                sim.give_up(front_call, None);
+            }
+        });
+
+        self.release(lineup.holder_call, lineup.guard).await;
+        let freed = self.now();
+        let served = self.served_at(lineup.next_pending).await;
+
+        let bound = self.longest_obstruction(front_client, front_delay);
+        self.check_time(
+            "L1",
+            &[front_call, lineup.next_call],
+            freed,
+            served,
+            bound,
+            what,
         );
-        self.next_is_served(
-            process,
-            (call, ticket),
-            (first, guard),
-            (second, waits),
-            (way, &what),
-        )
-        .await;
+        drop(end);
+    }
+
+    /// For how long an impaired waiter of `client`, whose messages take `delay`, may hold up the
+    /// next one (F3).
+    fn longest_obstruction(&self, client: usize, delay: Ms) -> Ms {
+        let lease = self.longest_period(TTL) + self.base.node_timeout;
+        // Late replies also end the connections. A new connection takes four round trips, and then
+        // releases the votes given over the old one.
+        let reconnect = 10 * delay;
+        let mut bound = lease + self.base.poll_interval + self.round_trips(10) + reconnect;
+
+        // A waiter whose commands arrive, but whose replies come too late, prolongs its vote until
+        // it stands aside.
+        let settings = self.with_world(|world| world.history.own[client].clone());
+        if settings.node_timeout < 2 * delay {
+            bound += settings.waiter_ttl(TTL);
+        }
+        bound
     }
 
     /// L1: a client that reaches only a minority keeps requesting a free lock. Others still get it.
     pub(super) async fn asks_a_minority(&mut self) {
-        let settings = Settings {
-            attempts: 100,
-            retry: 200,
-            ..self.stage.settings().clone()
-        };
-        let (process, next) = (self.enter_with(settings), self.enter());
-        let reached = self.cut_off(process);
-        sleep(Duration::from_millis(self.round_trips(4))).await;
-        let (first, _first) = self.waits(process, 8000);
-        let pause = self.rng.millis(500);
-        sleep(pause).await;
-        let (second, waits) = self.waits(next, 4000);
+        const LONG: Ms = 8000;
+
+        let stubborn = self.add_client_with(Settings {
+            retry_count: 100,
+            retry_delay: 200,
+            ..self.base.clone()
+        });
+        let next = self.add_client();
+        let reached = self.cut_off_from_quorum(stubborn);
+        sleep_ms(self.round_trips(4)).await;
+
+        let (first, _never_served) = self.start_waiting(stubborn, LONG);
+        sleep(self.rng.millis(500)).await;
+        let (second, pending) = self.start_waiting(next, TTL);
         let asked = self.now();
-        let served = self.served(waits).await;
+        let served = self.served_at(pending).await;
+
         // The cut-off client stands aside after one waiter ttl (R2).
-        let timeout = self.stage.settings().node_timeout;
-        let bound = self.stage.settings().waiter_ttl(8000)
-            + 3 * (timeout + 100)
-            + self.poll()
-            + self.round_trips(10);
+        let stands_aside = self.base.waiter_ttl(LONG) + 3 * (self.base.node_timeout + 100);
+        let bound = stands_aside + self.base.poll_interval + self.round_trips(10);
         let what = format!("another asked again and again, and reached {reached} nodes");
-        self.tell("L1", vec![first, second], asked, served, bound, &what);
+        self.check_time("L1", &[first, second], asked, served, bound, &what);
     }
 
-    /// Nobody stuck: the first waiter's settings barely let it take its turn.
+    /// Cuts `client` off from all but a minority of the nodes, and crashes some of the others.
+    /// Returns how many nodes it still reaches.
+    fn cut_off_from_quorum(&mut self, client: usize) -> usize {
+        let nodes = self.base.nodes;
+        let reached = self.rng.index(self.base.quorum);
+        let crashed = self.rng.index(self.base.minority() + 1);
+        let is_silent = self.rng.is(50);
+
+        self.cut(client, reached..nodes);
+        if !is_silent {
+            for node in reached..nodes {
+                self.with_world(|world| world.reset(client, node));
+            }
+        }
+        for node in nodes - crashed..nodes {
+            self.crash(node, OUTAGE, "for a scenario");
+        }
+
+        reached
+    }
+
+    /// Nobody stuck: the first waiter's ttl or waiter ttl is only a few round trips, so that it can
+    /// barely take its turn. The waiter behind it is still served.
     pub(super) async fn hasty_in_front(&mut self) {
+        const STUCK: Ms = 20_000;
+
         let delay = self.rng.pick(&[10, 25]);
-        let base = self.patient(delay);
-        let trip = base.round_trip();
-        let (mut ephemeral, mut ttl) = (base.ephemeral, 3000);
+        let patient = self.patient(delay);
+        let round_trip = patient.round_trip();
+        let mut hasty = patient.clone();
+        let mut ttl = 3000;
         if self.rng.is(70) {
-            ephemeral = self.rng.between(100, 5 * trip);
+            hasty.ephemeral_ttl = self.rng.between(100, 5 * round_trip);
         } else {
-            ttl = self.rng.between(100, 5 * trip);
+            ttl = self.rng.between(100, 5 * round_trip);
         }
-        let hasty = Settings {
-            ephemeral,
-            ..base.clone()
-        };
-        let holder = self.enter();
-        let (front, behind) = (self.enter_with(hasty), self.enter_with(base));
-        for process in [front, behind] {
-            self.slow(process, |_| (delay, delay));
+        let what = format!(
+            "in front was a waiter ttl of {} ms and a ttl of {ttl} ms, the round trip being {round_trip} ms",
+            hasty.ephemeral_ttl
+        );
+
+        let holder = self.add_client();
+        let front = self.add_client_with(hasty);
+        let behind = self.add_client_with(patient);
+        for client in [front, behind] {
+            self.set_delays(client, |_| delay);
         }
+
         let (first, guard) = self.lock(holder, 3000).await;
-        let (second, comes) = self.waits(front, ttl);
-        sleep(Duration::from_millis(4 * trip)).await;
-        let (third, waits) = self.waits(behind, 3000);
-        sleep(Duration::from_millis(4 * trip)).await;
-        self.releases(first, guard).await;
-        let free = self.now();
-        let life = self.processes[front].life.clone();
+        let (second, front_pending) = self.start_waiting(front, ttl);
+        sleep_ms(4 * round_trip).await;
+        let (third, behind_pending) = self.start_waiting(behind, 3000);
+        sleep_ms(4 * round_trip).await;
+        self.release(first, guard).await;
+        let freed = self.now();
+
         // If the first waiter is served, it releases at once.
         let sim = self.stage.sim.clone();
-        let task = async move {
-            if let Ok(guard) = comes.await {
-                sim.look_at_guards();
-                sim.note(What::Releases(second));
+        self.spawn(front, async move {
+            if let Ok(guard) = front_pending.await {
+                sim.note_release(second);
                 drop(guard);
             }
-        };
-        tokio::spawn(life.gate(Part::Callers, Box::pin(task)));
-        let served = self.served(waits).await;
-        let what = format!(
-            "in front was a waiter ttl of {ephemeral} ms and a ttl of {ttl} ms, the round trip being {trip} ms"
+        });
+        let served = self.served_at(behind_pending).await;
+        self.check_time(
+            "nobody stuck",
+            &[first, second, third],
+            freed,
+            served,
+            STUCK,
+            &what,
         );
-        let calls = vec![first, second, third];
-        self.tell("nobody stuck", calls, free, served, 20_000, &what);
+
         // The first waiter may never be served.
-        self.dies(front);
+        self.kill(front);
     }
 
     /// Verdicts: a client pauses for longer than `node_timeout` after sending its request. When it
-    /// resumes, the replies are waiting to be read.
+    /// resumes, the replies are waiting to be read, so it must not take the nodes for silent.
     pub(super) async fn stands_still(&mut self) {
-        let process = self.enter();
-        let (call, waits) = self.waits(process, TTL);
-        let asks = self.rng.below(self.stage.settings().round_trip());
-        sleep(Duration::from_millis(asks)).await;
-        let limit = self.stage.settings().node_timeout;
+        let client = self.add_client();
+        let (call, pending) = self.start_waiting(client, TTL);
+        sleep_ms(self.rng.below(self.base.round_trip())).await;
+
         // A client that resumes right at the deadline cannot detect its pause.
-        let lasts = self.rng.between(limit + 5, limit + 500);
-        let on = format!("client {process}, after it has asked");
-        self.stage
-            .sim
-            .with(|world| chaos::pause(world, process, lasts, on));
-        sleep(Duration::from_millis(lasts)).await;
-        let start = self.now();
-        let served = self.served(waits).await;
+        let pause = self.base.node_timeout + self.rng.between(5, 500);
+        self.pause(
+            client,
+            pause,
+            format!("client {client}, after it has asked"),
+        );
+        sleep_ms(pause).await;
+
+        let resumed = self.now();
+        let served = self.served_at(pending).await;
         let bound = self.round_trips(4) + 20;
-        self.tell(
+        self.check_time(
             "verdicts",
-            vec![call],
-            start,
+            &[call],
+            resumed,
             served,
             bound,
             "its client stood still",
@@ -365,148 +498,88 @@ impl Scenario<'_> {
 
     /// Verdicts: an attempt ends, however long the round trip is relative to its ttl.
     pub(super) async fn hasty_attempt(&mut self) {
-        // A reply comes within a third of the ttl, but not within a third of the validity.
+        const ENDLESS: Duration = Duration::from_secs(30);
+
         let delay = self.rng.between(17, 40);
+        let round_trip = 2 * delay;
         let hasty = Settings {
             drift: 500,
-            retry: self.rng.pick(&[0, 0, 50]),
+            retry_delay: self.rng.pick(&[0, 0, 50]),
             ..self.patient(delay)
         };
-        let trip = 2 * delay;
-        let process = self.enter_with(hasty);
+        let client = self.add_client_with(hasty);
+
         // The nodes beyond the quorum are further away, so that the requests to the nodes fall out
         // of step.
-        let quorum = self.stage.settings().quorum;
-        let further = self.rng.between(1, delay);
-        self.slow(process, |node| {
-            let delay = if node < quorum {
-                delay
-            } else {
-                delay + further
-            };
-            (delay, delay)
-        });
-        let start = self.now();
-        let mut calls = Vec::new();
+        let quorum = self.base.quorum;
+        let far_delay = delay + self.rng.between(1, delay);
+        self.set_delays(client, |node| if node < quorum { delay } else { far_delay });
+
+        let mut endless_calls = Vec::new();
         for _ in 0..6 {
-            let ttl = 3 * trip + self.rng.between(1, 6);
-            let call = self.call(process, Kind::TryLock, ttl);
-            let (redlock, name) = (self.processes[process].redlock.clone(), self.name());
-            self.note(What::Asks(call));
-            let tries = redlock.try_lock(&name, Duration::from_millis(ttl));
-            let tries = timeout(Duration::from_secs(30), Cut::new(tries, u64::MAX, call));
-            match within_life(&self.processes[process].life, tries).await {
-                Ok(Some(Ok(Some(guard)))) => {
-                    let guard = Arc::new(guard);
-                    self.stage.sim.follow(call, &guard);
-                    self.releases(call, guard).await;
-                }
-                Ok(_) => {}
-                Err(_) => calls.push(call),
-            }
-            self.note(What::Given(call));
-        }
-        let endless = calls.len() as Ms;
-        let what = format!("the round trip is {trip} ms; attempts that had no end");
-        self.tell("verdicts", calls, start, Some(start + endless), 0, &what);
-    }
+            // A reply comes within a third of the ttl, but not within a third of the validity.
+            let ttl = 3 * round_trip + self.rng.between(1, 6);
+            let call = self.new_call(client, Kind::TryLock, ttl);
 
-    /// Cuts `process` off from all but a minority of the nodes, and crashes some of the others.
-    /// Returns how many nodes it still reaches.
-    fn cut_off(&mut self, process: usize) -> usize {
-        let (nodes, quorum) = {
-            let settings = self.stage.settings();
-            (settings.nodes, settings.quorum)
-        };
-        let reached = self.rng.below(quorum as u64) as usize;
-        let down = self.rng.below((nodes - quorum) as u64 + 1) as usize;
-        let hangs = self.rng.is(50);
-        self.cut(process, reached..nodes, true);
-        self.stage.sim.with(|world| {
-            for node in reached..nodes {
-                if !hangs {
-                    world.reset(process, node);
-                }
+            let outcome = timeout(ENDLESS, self.try_lock(client, call, ttl)).await;
+            if outcome.is_err() {
+                endless_calls.push(call);
             }
-            for node in nodes - down..nodes {
-                let on = format!("node {node}, for a scenario");
-                chaos::crash(world, node, 20_000, Memory::Empty, on);
-            }
-        });
-        reached
-    }
+            self.end_try(call, outcome.ok().flatten()).await;
+        }
 
-    /// Releases the lock, and checks that the second waiter gets it as soon as if the first were
-    /// dead. `way` is the first waiter's one-way delay.
-    async fn next_is_served(
-        &mut self,
-        process: usize,
-        (call, mut ticket): (u16, Ticket),
-        (first, guard): (u16, Arc<LockGuard>),
-        (second, waits): Waiting,
-        (way, what): (Ms, &str),
-    ) {
-        let wait = self.rng.millis(3000);
-        sleep(wait).await;
-        let is_polled = self.rng.is(50);
-        if !is_polled {
-            self.note(What::Unpolled(call));
-        }
-        let sim = self.stage.sim.clone();
-        let (over, ends) = oneshot::channel::<()>();
-        self.spawn(process, async move {
-            if !is_polled {
-                let _ = ends.await;
-                return sim.gives_up(call, None);
-            }
-            let taken = Cut::new(ticket.acquire(), u64::MAX, call).await;
-            sim.gives_up(call, taken.and_then(Result::ok));
-        });
-        self.releases(first, guard).await;
-        let free = self.now();
-        let served = self.served(waits).await;
-        let settings = self.stage.settings();
-        let period = self.period(4000) * 101 / 100 + settings.node_timeout;
-        // Late replies also end the connections. A new connection takes four round trips, and then
-        // releases the votes given over the old one.
-        let mut bound = period + self.poll() + self.round_trips(10) + 10 * way;
-        // A waiter whose commands arrive, but whose replies come too late, prolongs its vote until
-        // it stands aside (F3).
-        let own = self
-            .stage
-            .sim
-            .with(|world| world.history.own[process].clone());
-        if own.node_timeout < 2 * way {
-            bound += own.waiter_ttl(4000);
-        }
-        self.tell("L1", vec![call, second], free, served, bound, what);
-        drop(over);
+        let what = format!("the round trip is {round_trip} ms; attempts that had no end");
+        self.check_at_most(
+            "verdicts",
+            &endless_calls,
+            endless_calls.len() as u64,
+            0,
+            &what,
+        );
     }
 
     /// L4: a free permit takes one round for the votes and one for the scan, although the nearest
     /// node is in its grace and sends no list.
     pub(super) async fn scan_beside_a_grace(&mut self) {
-        let far = self.rng.between(20, 100);
-        let process = self.enter_with(Settings {
-            poll: 10,
-            ..self.patient(far)
+        let far_delay = self.rng.between(20, 100);
+        let client = self.add_client_with(Settings {
+            poll_interval: 10,
+            ..self.patient(far_delay)
         });
-        self.restarts(0);
-        sleep(Duration::from_millis(400)).await;
-        let quorum = self.stage.settings().quorum;
-        self.slow(
-            process,
-            |node| if node < quorum { (1, 1) } else { (far, far) },
-        );
-        let (start, (call, waits)) = (self.now(), self.waits_for_permits(process, 1, 2));
-        let served = self.served(waits).await;
-        self.tell(
-            "L4",
-            vec![call],
-            start,
-            served,
-            3 * (2 * far + 1),
-            "a near node was in its grace",
-        );
+        self.restart(0);
+        sleep_ms(400).await;
+
+        let quorum = self.base.quorum;
+        self.set_delays(client, |node| if node < quorum { 1 } else { far_delay });
+        let start = self.now();
+        let (call, pending) = self.start_waiting_for_permits(client, 1, 2);
+        let served = self.served_at(pending).await;
+
+        let far_round_trip = 2 * far_delay + 1;
+        let what = "a near node was in its grace";
+        self.check_time("L4", &[call], start, served, 3 * far_round_trip, what);
     }
+}
+
+/// Each worker's count of turns, and the widest gap that opened between two workers. The gap is in
+/// turns if `is_exclusive`, and otherwise in whole rounds that some worker has waited.
+fn widest_gap(turns: &[Turn], workers: usize, is_exclusive: bool) -> (Vec<usize>, u64) {
+    let mut counts = vec![0; workers];
+    let mut last_turns = vec![0; workers];
+    let mut widest = 0;
+
+    for (index, turn) in turns.iter().enumerate() {
+        counts[turn.worker] += 1;
+        last_turns[turn.worker] = index;
+
+        let gap = if is_exclusive {
+            counts[turn.worker] - counts.iter().min().unwrap()
+        } else {
+            let longest_wait = index - last_turns.iter().min().unwrap();
+            longest_wait / workers
+        };
+        widest = gap.max(widest);
+    }
+
+    (counts, widest as u64)
 }
