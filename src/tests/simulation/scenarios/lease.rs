@@ -135,9 +135,13 @@ impl Scenario<'_> {
 
         while !pending.is_empty() {
             let next = timeout(NEVER, select_all(&mut pending)).await;
-            let Ok((Ok(guard), index, _)) = next else {
+            let Ok((outcome, index, _)) = next else {
+                let what = "the queue has stopped moving".to_owned();
+                self.with_world(|world| world.broken("L1", &[], what));
                 return;
             };
+            // A request may run into its own time limit, which the validators judge.
+            let Ok(guard) = outcome else { return };
             pending.remove(index);
             let (call, ttl) = calls.remove(index);
 

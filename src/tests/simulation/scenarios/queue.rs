@@ -156,9 +156,13 @@ impl Scenario<'_> {
 
         while !pending.is_empty() {
             let next = timeout(NEVER, select_all(pending)).await;
-            let Ok((Ok(guard), index, rest)) = next else {
+            let Ok((outcome, index, rest)) = next else {
+                let what = "the queue has stopped moving".to_owned();
+                self.with_world(|world| world.broken("L1", &[], what));
                 return;
             };
+            // A request may run into its own time limit, which the validators judge.
+            let Ok(guard) = outcome else { return };
             pending = rest;
 
             // The call is removed in the same way as `select_all` has removed its future.
