@@ -126,19 +126,18 @@ pub(crate) fn node_lost(node: &str, cause: SessionEnd, in_a_row: u32, is_news: b
     }
 }
 
-/// A node has a new primary, whose votes count after `left` at the latest. `objection` says why
-/// this client does not check in.
+/// A node has a new primary, whose votes count after `left` at the latest. They count sooner if all
+/// clients check in; `objection` says why this client does not.
 pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objection: Option<&str>) {
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
 
-    let may_open_early = matches!(
-        recovery,
-        Recovery::Awaiting(_) | Recovery::ClockBehind | Recovery::Early
-    );
-    let expected = if may_open_early && objection.is_none() {
-        "about a second, once all clients have checked in"
-    } else {
-        "the full pause"
+    let expected = match (recovery, objection) {
+        (Recovery::Awaiting(_) | Recovery::Early, None) => {
+            "about a second, once all clients have checked in"
+        }
+        (Recovery::ClockBehind, None) => "until the new primary's clock has caught up",
+        // An objection, or any other kind of recovery, rules out an early end.
+        _ => "the full pause",
     };
 
     let help = "nothing to do: new locks wait as `expected` says, and for at_most_ms if a client \
