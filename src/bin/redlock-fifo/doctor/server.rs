@@ -340,7 +340,12 @@ async fn examine_replica(replica: &ProbedReplica, report: &mut Report) -> Option
 
     check_eviction(&name, &mut connection, report).await;
     check_read_only(&name, &mut connection, report).await;
-    read_clock(&mut connection, &replica.address).await.ok()
+
+    let clock = read_clock(&mut connection, &replica.address).await;
+    if clock.is_err() {
+        report.not_checked("a replica's clock");
+    }
+    clock.ok()
 }
 
 /// This crate's clients on the server. If the server does not list them, the report says so.
