@@ -599,9 +599,11 @@ impl<T: IntoIterator<Item: AsRef<str>>> sealed::Urls<Vec<String>> for T {
 fn refuse_twins(targets: &[Target]) -> Result<(), BuildError> {
     let mut first_mentions = BTreeMap::new();
     for (index, target) in targets.iter().enumerate() {
-        // Two databases of one server are still one server.
         let server = match target {
+            // Two databases of one server are still one server.
             Target::Address(address) => address.server().to_owned(),
+            // A group is compared by its URL. A supplied connection has none, and is named after
+            // its index. Twins that pass here are found by their run ids after connecting.
             target => target.name(index),
         };
 
