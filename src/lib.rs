@@ -21,10 +21,11 @@
 //!
 //! You hold the lock until you drop the guard, however long that takes. The ten seconds are the
 //! lock's *ttl*, its time to live in Redis. The client keeps renewing the lock in the background,
-//! so the ttl only decides how long the lock stays taken if your process dies.
+//! so the ttl need not cover your work. It decides how long the lock stays taken if your process
+//! dies, and how long an outage of Redis the lock survives.
 //!
-//! `lock` gives up if the queue does not move for 12 s. Add
-//! [`.wait_forever()`](LockRequest::wait_forever) or
+//! `lock` fails if the queue stands still for 12 s, for example because one holder works for that
+//! long. Add [`.wait_forever()`](LockRequest::wait_forever) or
 //! [`.wait_timeout(duration)`](LockRequest::wait_timeout) to change that.
 //!
 //! Unlike a mutex, a distributed lock can be lost while you hold it. These pages therefore call a
@@ -39,16 +40,16 @@
 //! | work that stops if the lock is lost | [`lock(name, ttl).run(work)`](LockRequest::run) |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
 //! | to see your position in the queue | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
-//! | a scheduled job that only one replica runs | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
+//! | a scheduled job that runs only once | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
 //! | many readers or one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
 //! | at most *n* holders at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
-//! | one leader among your replicas | [`lock(name, ttl).lead(work)`](LockRequest::lead) |
+//! | one leader among the instances of your service | [`lock(name, ttl).lead(work)`](LockRequest::lead) |
 //! | to see the holders and the waiters, or find the leader | [`admin`](FifoRedlock::admin) |
 //! | to start while Redis is down | [`connect_lazy`](Builder::connect_lazy), and [`health`](FifoRedlock::health) for `/healthz` |
 //! | to stop on SIGTERM | [`shutdown`](FifoRedlock::shutdown) |
 //!
-//! The [recipes](docs::recipes) show these calls at work. The [manual](docs) has all other topics.
+//! The [recipes](docs::recipes) show most of these calls. The [manual](docs) has all other topics.
 //!
 //! # What it promises
 //!
