@@ -6,7 +6,11 @@
 //! Finally it raises every name's counter to the highest of the tokens, so that one token serves
 //! them all (S2).
 //!
-//! With a `min_hold`, the call then waits until that is durable (S10).
+//! With a `min_hold`, the call then waits until the nodes and their replicas have stored it, so
+//! that a failover cannot free the lock early (S10).
+//!
+//! A *no-wait* call, such as `try_lock`, never waits for a holder. A *try* is one request that ends
+//! if its name is taken. Any call for several names begins with tries, even one that may wait.
 //!
 //! All state is in the [`Acquisition`], so a future that works on it can be dropped and recreated
 //! (C2). Dropping the acquisition gives up its places and leases (C5).
@@ -21,7 +25,7 @@ use futures::{
 use super::{
     guard::LockGuard,
     options::Options,
-    watchdog::{Attendance, Watchdog},
+    watchdog::{PollMonitor, Watchdog},
 };
 use crate::{
     driver::{Entry, Watch},
@@ -106,10 +110,11 @@ impl Acquisition {
 
     /// Takes a place in the queue of the first name, and waits until a quorum has recorded it.
     pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
-        // On several nodes, permits need a scan after the votes, for which a zero limit has no time.
+        // On several nodes, a semaphore takes one more round trip after the votes, to count its
+        // holders. A ticket with a time limit of zero would always fail before that.
         let is_permit = matches!(self.options.kind, Kind::Permit { .. });
         let has_several_nodes = self.options.client.table.nodes.len() > 1;
-        if is_permit && has_several_nodes && self.limit.is_attempt {
+        if is_permit && has_several_nodes && self.limit.is_no_wait {
             let reason = "on several nodes, a ticket for permits needs a wait_timeout above zero";
             return Err(self.options.error(ErrorKind::invalid(reason)));
         }
@@ -119,30 +124,32 @@ impl Acquisition {
         let queue_length = queue_length.map_or(u64::MAX, u64::from);
         let poll =
             |request: &mut Request, cx: Cx<'_>| request.poll_enqueue(self.limit, queue_length, cx);
-        self.options.attempts(&entry, poll).await?;
+        self.options.poll_with_retries(&entry, poll).await?;
         self.pending.push_back(entry);
 
-        // The request has queued, so it is no try that would end by itself. A ticket that must not
-        // wait therefore needs a time limit of zero.
-        if self.limit.is_attempt {
-            self.limit.wait = Wait::ONE_ATTEMPT;
+        // A no-wait call usually relies on its try, which ends by itself if the lock is taken. This
+        // request has queued instead, so only a time limit of zero keeps it from waiting.
+        if self.limit.is_no_wait {
+            self.limit.wait = Wait::NO_WAIT;
         }
         Ok(self)
     }
 
-    /// Waits for the guard. A single attempt fails with `TimedOut` if another request is in its
-    /// way.
+    /// Waits until the call has all its names, and returns the guard. A no-wait call fails with
+    /// `TimedOut` if another request is in its way.
     pub(crate) async fn guard(&mut self) -> Result<LockGuard, Error> {
         if self.resources.len() == 1 && self.options.hold.min_hold.is_zero() {
             return self.acquire_one().await;
         }
 
-        // The call will have leases before it has a guard, so somebody must watch over those.
+        // With several names or a `min_hold`, the call has leases before it has a guard. If the
+        // caller stopped polling this future then, the driver would renew them for ever. The
+        // watchdog notices that the polls have stopped, and releases the leases.
         let watchdog = self
             .watchdog
             .get_or_insert_with(|| Watchdog::start(&self.options));
-        let attendance = watchdog.attendance();
-        attendance.attend(self.acquire_all(&attendance)).await
+        let monitor = watchdog.monitor();
+        monitor.record_polls(self.acquire_all(&monitor)).await
     }
 
     /// Gives up all places and leases, and waits until a quorum has confirmed each.
@@ -169,22 +176,23 @@ impl Acquisition {
     async fn acquire_one(&mut self) -> Result<LockGuard, Error> {
         // A ticket has made its request earlier.
         if self.pending.is_empty() {
-            let entry = self.request_next(self.limit.is_attempt)?;
+            let entry = self.request_next(self.limit.is_no_wait)?;
             self.pending.push_back(entry);
         }
 
-        let token = self.turn(Some(self.options.hold)).await?;
+        let token = self.wait_for_turn(Some(self.options.hold)).await?;
         Ok(LockGuard::new(self.pending.pop_front(), token))
     }
 
     /// Gets the leases of all names, and then gives them to a guard. Starts again if one of them is
     /// lost before that.
-    async fn acquire_all(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
+    async fn acquire_all(&mut self, monitor: &PollMonitor) -> Result<LockGuard, Error> {
         loop {
-            self.collect(attendance).await?;
+            self.collect(monitor).await?;
             let token = self.complete().await?;
 
-            let leases = attendance.take_leases();
+            // The watchdog is done with these leases: they go to the guard, or are dropped below.
+            let leases = monitor.take_leases();
             if let Some(token) = token {
                 return Ok(self.make_guard(token, leases));
             }
@@ -208,7 +216,8 @@ impl Acquisition {
         Ok(self.hand_out().then_some(token))
     }
 
-    /// Moves all leases into a guard. `leases` are the watches on them.
+    /// Moves all leases into a guard, and spawns a task that stops renewing all of them once one is
+    /// lost. `leases` are that task's weak handles on them.
     fn make_guard(&mut self, token: u64, leases: Vec<Watch>) -> LockGuard {
         debug_assert!(
             self.storing_hold.is_none(),
@@ -236,8 +245,9 @@ impl Acquisition {
 
     /// Whether the call has time to start again after losing a lease.
     fn may_restart(&mut self) -> bool {
-        // An attempt that starts again much later could outlast another client's `min_hold`.
-        if self.limit.is_attempt && !self.options.hold.min_hold.is_zero() {
+        // This is a scheduled job. If it started again much later, the `min_hold` of another client
+        // that has run the job could be over, and the job would run twice.
+        if self.limit.is_no_wait && !self.options.hold.min_hold.is_zero() {
             return false;
         }
 
@@ -248,7 +258,8 @@ impl Acquisition {
         now < self.limit.end(first_restart)
     }
 
-    /// Applies the guard's options to all leases. Returns false if one of them is lost.
+    /// Applies the guard's options, such as `min_hold` and `max_hold`, to all leases. Returns false
+    /// if one of them is lost.
     fn hand_out(&self) -> bool {
         let apply = |held: &Held, hold| held.entry.update(|request, cx| request.hold(hold, cx.now));
         if self.held.iter().all(|held| apply(held, self.options.hold)) {
@@ -268,8 +279,9 @@ impl Acquisition {
 
     // ---- Collecting the leases
 
-    /// Gets a lease for each name in turn. Returns early if the earlier leases were given up.
-    async fn collect(&mut self, attendance: &Attendance) -> Result<(), Error> {
+    /// Gets a lease for each name, in sorted order. Returns early, with names missing, if the first
+    /// lease is gone, as when the watchdog has released it. The caller then starts again.
+    async fn collect(&mut self, monitor: &PollMonitor) -> Result<(), Error> {
         while self.held.len() < self.resources.len() {
             if self.pending.is_empty() {
                 let first = self.held.first();
@@ -280,8 +292,8 @@ impl Acquisition {
             }
 
             let is_try = self.pending[0].look(|request, _| request.is_try());
-            match self.turn(None).await {
-                Ok(token) => self.keep_lease(token, is_try, attendance),
+            match self.wait_for_turn(None).await {
+                Ok(token) => self.keep_lease(token, is_try, monitor),
                 Err(error) if is_try => self.give_up_tries(error).await?,
                 Err(error) => return Err(error),
             }
@@ -292,7 +304,7 @@ impl Acquisition {
     /// Requests the next `window` names at once. If the call has several names these are tries,
     /// because it must not wait for one name while it holds a later one (L7).
     fn request_window(&mut self) -> Result<(), Error> {
-        let is_try = self.limit.is_attempt || self.resources.len() > 1;
+        let is_try = self.limit.is_no_wait || self.resources.len() > 1;
         let resources = self
             .resources
             .iter()
@@ -319,17 +331,17 @@ impl Acquisition {
     }
 
     /// Waits for the turn of the first pending request, and returns its token.
-    async fn turn(&self, hold: Option<Hold>) -> Result<u64, Error> {
+    async fn wait_for_turn(&self, hold: Option<Hold>) -> Result<u64, Error> {
         let poll = |request: &mut Request, cx: Cx<'_>| request.poll_acquire(self.limit, hold, cx);
-        self.options.attempts(&self.pending[0], poll).await
+        self.options.poll_with_retries(&self.pending[0], poll).await
     }
 
     /// Adds the first pending request to the leases, now that it has got `token`.
-    fn keep_lease(&mut self, token: u64, is_try: bool, attendance: &Attendance) {
+    fn keep_lease(&mut self, token: u64, is_try: bool, monitor: &PollMonitor) {
         let Some(entry) = self.pending.pop_front() else {
             return;
         };
-        attendance.add_lease(entry.watch());
+        monitor.add_lease(entry.watch());
         self.held.push(Held {
             entry: Arc::new(entry),
             token,
@@ -341,14 +353,16 @@ impl Acquisition {
             self.window = self.window.saturating_mul(2);
         }
 
-        // A ticket that does not wait now has its first name, so it goes on to try the others.
-        if self.limit.wait == Wait::ONE_ATTEMPT {
+        // `enqueue` gave a no-wait ticket a time limit of zero for its first name. The other names
+        // are tries, which need their usual time for a round trip.
+        if self.limit.wait == Wait::NO_WAIT {
             self.limit = self.options.limit();
         }
     }
 
-    /// Releases the pending tries after the first of them has failed with `error`. Returns the
-    /// error if it ends the call.
+    /// Releases the pending tries after the first of them has failed with `error`, because the call
+    /// must not hold later names while it waits for that one (L7). Then prepares to queue or to try
+    /// again, or returns the error if it ends the call.
     async fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
         self.pending.clear();
         self.window = self.window.div_ceil(2);
@@ -357,7 +371,7 @@ impl Acquisition {
         let is_undecided = matches!(error.kind(), ErrorKind::NoQuorum { .. });
 
         // A call that may wait now queues for the name that it could not get.
-        if !self.limit.is_attempt && (is_taken || is_undecided) {
+        if !self.limit.is_no_wait && (is_taken || is_undecided) {
             self.limit.was_blocked |= is_taken;
             let entry = self.request_next(false)?;
             self.pending.push_back(entry);
@@ -371,11 +385,11 @@ impl Acquisition {
         Err(error)
     }
 
-    /// When a single attempt tries again for a name that it has found taken; `None` if it does not.
+    /// When a no-wait call tries again for a name that it has found taken; `None` if it does not.
     ///
-    /// A simultaneous attempt may have got this name, but not an earlier one that we have just got.
-    /// That attempt finds out about as quickly as we did, and then releases the name. Without a
-    /// second try, both attempts would fail (L3).
+    /// A simultaneous call may have got this name, but not an earlier one that we have just got.
+    /// That call finds out about as quickly as we did, and then releases the name. Without a second
+    /// try, both calls would fail (L3).
     fn second_try_at(&self) -> Option<Time> {
         let tries = self.last_tries?;
         let has_got_earlier_name = self.held.len() > tries.held_before;
@@ -389,9 +403,10 @@ impl Acquisition {
 
     // ---- Making them ready for a guard
 
-    /// Returns the highest of the names' tokens, once a quorum has recorded it for each name. Later
-    /// leases of every name then get higher ones (R9). Free locks usually have equal tokens, and
-    /// need no round for this.
+    /// Returns the one fencing token for all names: the highest of their tokens. Each name with a
+    /// lower token first has its counter raised on a quorum, or its next holder could get a token
+    /// below this guard's (R9). Free locks usually have equal tokens, and need no round trip for
+    /// this.
     ///
     /// Returns `None` if a lease is missing or lost.
     async fn common_token(&mut self) -> Result<Option<u64>, Error> {
@@ -402,7 +417,8 @@ impl Acquisition {
             return Ok(None);
         };
 
-        // A future that was dropped here has begun the rounds already (C2).
+        // If an earlier future was dropped at the await below, it has begun these rounds already
+        // (C2).
         for held in &mut self.held {
             if held.token < highest && held.raise_round.is_none() {
                 let round = held.entry.update(|request, _| request.raise_token(highest));
@@ -411,7 +427,7 @@ impl Acquisition {
         }
 
         let now = self.clock().now();
-        let gives_up_at = if self.limit.is_attempt {
+        let gives_up_at = if self.limit.is_no_wait {
             now
         } else {
             self.limit.end(now)
@@ -421,7 +437,7 @@ impl Acquisition {
             let poll = move |request: &mut Request, cx: Cx<'_>| {
                 request.poll_confirm(round, gives_up_at, cx)
             };
-            Some(self.options.attempts(&held.entry, poll))
+            Some(self.options.poll_with_retries(&held.entry, poll))
         });
 
         let is_raised = self
@@ -430,7 +446,8 @@ impl Acquisition {
         Ok(is_raised.then_some(highest))
     }
 
-    /// Waits until the `min_hold` of every name is durable. Returns false if a lease is lost first.
+    /// Waits until the nodes and their replicas have stored the `min_hold` of every name, so that
+    /// it survives a failover. Returns false if a lease is lost first.
     async fn make_durable(&mut self) -> Result<bool, Error> {
         let min_hold = self.options.hold.min_hold;
         if min_hold.is_zero() {
@@ -452,8 +469,9 @@ impl Acquisition {
         outcome
     }
 
-    /// Awaits `work`, and returns false if it fails because a lease is lost. At the time limit,
-    /// this fails with the cause `if_late`.
+    /// Awaits `work`, and returns false if it fails because a lease is lost. That is no error,
+    /// since the call has no guard yet and can start again. At the time limit, this fails with the
+    /// cause `if_late`.
     async fn unless_lost<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,

@@ -290,6 +290,7 @@ impl LockGuard {
                 return Ok(());
             }
 
+            // The nodes had nothing to release, so the lease was lost without the client noticing.
             entry.update(|request, _| request.note_unnoticed_loss(self.lease.token));
             Err(ErrorKind::Lost(LeaseLost::QuorumLost).for_name(entry.name()))
         })
@@ -304,7 +305,8 @@ impl LockGuard {
             .map(move |entry| Self::new([entry], self.lease.token))
     }
 
-    /// Runs `call` for all names at once. A lost lease is reported before any other error.
+    /// Runs `call` for all names at once. A lost lease is reported before any other error, because
+    /// it means that the caller's work is no longer protected.
     async fn on_all<'a, F>(&'a self, call: impl Fn(&'a Entry) -> F) -> Result<(), Error>
     where
         F: Future<Output = Result<(), Error>>,
@@ -428,6 +430,8 @@ pub struct WaitForLoss {
 }
 
 impl WaitForLoss {
+    /// A future that completes when the first of the watched leases ends. A guard has one for each
+    /// of its names.
     fn new(watches: Arc<[Watch]>) -> Self {
         let mut ends: FuturesUnordered<_> = watches.iter().cloned().map(Watch::lost).collect();
         let first_end = async move {
@@ -445,7 +449,8 @@ impl WaitForLoss {
         }
     }
 
-    /// Checks the leases, unless the last check still holds. Fails if one of them has ended.
+    /// Fails if one of the leases has run out by the clock. This runs at every poll of the work
+    /// under a lease, so it locks the driver's table only when the last known validity is over.
     fn check(&mut self) -> Result<(), LeaseLost> {
         let Some(now) = self.watches.first().map(Watch::now) else {
             return Ok(());
@@ -466,12 +471,14 @@ impl WaitForLoss {
 impl Future for WaitForLoss {
     type Output = LeaseLost;
 
+    /// Completes as soon as a lease has ended, whether a timer, the driver or the clock shows that.
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LeaseLost> {
         if let Some(why) = self.why {
             return Poll::Ready(why);
         }
 
-        // A timer fires late if the runtime stalls, so each poll also reads the clock (S3).
+        // A timer fires late if the runtime stalls, so each poll also reads the clock. Otherwise
+        // the work could take another step after its lease had ended (S3).
         let why = match self.check() {
             Ok(()) => ready!(self.first_end.as_mut().poll(cx)),
             Err(why) => why,

@@ -1,4 +1,7 @@
 //! The options of a call. They are validated here, and become a request in the driver's table.
+//!
+//! A *no-wait* call is one that does not wait for a holder: `try_lock`, `try_acquire`, or any call
+//! with a `wait_timeout` of zero.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,7 +36,7 @@ pub(crate) struct Options {
     pub(crate) ttl: Duration,
     /// `None`: as the client's settings say.
     pub(crate) wait: Option<Wait>,
-    /// How long a single attempt is repeated while the servers cannot decide it.
+    /// How long a no-wait call is repeated while the servers cannot decide it.
     pub(crate) server_wait: Duration,
     pub(crate) hold: Hold,
     pub(crate) label: Option<String>,
@@ -42,6 +45,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// The default options: the lease is renewed automatically, and the client's settings decide
+    /// the time limits.
     pub(crate) fn new(client: Arc<Client>, names: Vec<String>, kind: Kind, ttl: Duration) -> Self {
         let hold = Hold {
             auto_extend: true,
@@ -71,18 +76,19 @@ impl Options {
         }
     }
 
-    /// Whether the call is a single attempt, which does not wait for a holder.
-    fn is_attempt(&self) -> bool {
-        self.wait() == Wait::ONE_ATTEMPT
+    /// Whether the call does not wait for a holder.
+    fn is_no_wait(&self) -> bool {
+        self.wait() == Wait::NO_WAIT
     }
 
     /// The time limit of a wait that begins now.
     pub(crate) fn limit(&self) -> Limit {
         let table = &self.client.table;
 
-        // A single attempt does not queue, so it needs a limit only in case the driver is blocked.
-        let is_attempt = self.is_attempt();
-        let wait = if is_attempt {
+        // A no-wait call ends by itself if the lock is taken, and a limit of zero would fail it
+        // before the first reply. It needs a limit only in case the driver is blocked.
+        let is_no_wait = self.is_no_wait();
+        let wait = if is_no_wait {
             Wait::WhileMoving(table.settings.stall_timeout())
         } else {
             self.wait()
@@ -91,7 +97,7 @@ impl Options {
         Limit {
             wait,
             since: table.clock.now(),
-            is_attempt,
+            is_no_wait,
             was_blocked: false,
         }
     }
@@ -139,7 +145,8 @@ impl Options {
         Ok(())
     }
 
-    /// Adds a request for `resource` to the table of its partition.
+    /// Adds a request for `resource` to the table of its partition, whose driver sends it to the
+    /// nodes. With `is_try`, the request ends instead of queueing if the lock is taken.
     pub(crate) fn request(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
         let driver = self.client.partition_of(resource.name());
         let ttl = valid_ttl(self.ttl)?;
@@ -156,9 +163,10 @@ impl Options {
         Entry::new(driver, resource, self.is_nested, request)
     }
 
-    /// If the call is a single attempt, waits for a new client to make its first connections.
+    /// Lets a no-wait call wait for a new client's first connections. It would otherwise fail only
+    /// because it came right after the client was made.
     pub(crate) async fn wait_for_start(&self) {
-        if !self.is_attempt() {
+        if !self.is_no_wait() {
             return;
         }
         for name in &self.names {
@@ -166,11 +174,14 @@ impl Options {
         }
     }
 
-    /// After a single attempt has failed with `error`, waits until the servers could decide a fresh
-    /// one. Returns false if that does not happen within `server_wait` of `since`.
+    /// Implements the option `wait_for_servers`. After a no-wait call has failed with `error`
+    /// because Redis was unavailable, waits until a quorum can vote again, and returns true to have
+    /// the call repeated.
+    ///
+    /// Returns false for any other call or error, and once `server_wait` has passed since `since`.
     pub(crate) async fn wait_for_servers(&self, error: &Error, since: Time) -> bool {
         let is_undecided = matches!(error.kind(), ErrorKind::NoQuorum { .. });
-        if !self.is_attempt() || !is_undecided || !error.is_retryable() {
+        if !self.is_no_wait() || !is_undecided || !error.is_retryable() {
             return false;
         }
 
@@ -179,7 +190,7 @@ impl Options {
         while table.clock.now() < limit {
             self.pause_before_retry(table).await;
 
-            // During a shutdown, a fresh attempt fails at once and with the right error.
+            // During a shutdown, the repeated call fails at once and with the right error.
             if table.refuses(self.is_nested) {
                 return true;
             }
@@ -192,16 +203,17 @@ impl Options {
         false
     }
 
-    /// Polls a request until it is ready. A call that does not wait makes up to `retry_count`
-    /// attempts as long as too few nodes reply. All of them use the same request, because a new one
-    /// would mistake the previous attempt's votes for a rival's.
-    pub(crate) async fn attempts<T>(
+    /// Polls a request until it is ready. A no-wait call makes up to `retry_count` attempts as long
+    /// as too few nodes reply; other calls retry within their time limit anyway. All attempts use
+    /// the same request, because a new one would mistake the previous attempt's votes for a
+    /// rival's.
+    pub(crate) async fn poll_with_retries<T>(
         &self,
         entry: &Entry,
         poll: impl Fn(&mut Request, Cx<'_>) -> Polled<T>,
     ) -> Result<T, Error> {
         let table = entry.table();
-        let mut attempts_left = if self.is_attempt() {
+        let mut attempts_left = if self.is_no_wait() {
             table.settings.retry_count
         } else {
             1

@@ -124,7 +124,7 @@ impl LockRequest {
     ///
     /// Defaults to zero. Use it for a job that every instance tries at each tick, so that one
     /// with a late clock does not run it again. It must exceed the clocks' difference plus
-    /// [`wait_for_servers`](Self::wait_for_servers), and no longer than `max_hold`.
+    /// [`wait_for_servers`](Self::wait_for_servers), and be no longer than `max_hold`.
     ///
     /// The guard is returned only when a majority of the nodes and their replicas have the hold
     /// ([S10](crate::docs::guarantees#safety)). That takes one more round trip, or about six with
@@ -289,7 +289,7 @@ impl LockRequest {
     /// ```
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
         let mut options = self.into_options()?;
-        options.wait = Some(Wait::ONE_ATTEMPT);
+        options.wait = Some(Wait::NO_WAIT);
 
         let attempt = async {
             match acquire(&options).await {
@@ -431,7 +431,8 @@ impl LockRequest {
     }
 }
 
-/// Waits for the guard of a leader.
+/// Waits for the lock on behalf of `lead`. Unlike a plain `lock`, a candidate without a time limit
+/// keeps trying if the address leads to a server that cannot be used.
 async fn win_election(options: &Options) -> Result<LockGuard, Error> {
     let table = &options.client.table;
     let waits_forever = options.wait == Some(Wait::FOREVER);
@@ -455,7 +456,11 @@ async fn lock(options: &Options) -> Result<LockGuard, Error> {
     options.trace("lock").run(acquire(options), token_of).await
 }
 
-/// Waits for the guard. Repeats a single attempt for as long as `wait_for_servers` allows.
+/// Waits for the guard.
+///
+/// A plain `lock` never loops here. Only a call that does not wait for a holder, such as
+/// `try_acquire`, is repeated: if it has failed because Redis was unavailable, and the caller has
+/// set `wait_for_servers` to wait that out.
 async fn acquire(options: &Options) -> Result<LockGuard, Error> {
     let since = options.client.table.clock.now();
 

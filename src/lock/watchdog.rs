@@ -1,7 +1,7 @@
 //! Releases the leases of a call that is no longer polled (C4).
 //!
-//! A call for several names holds the earlier ones while it waits for the next. If its future is
-//! put aside then, the driver would renew those leases for ever.
+//! A call for several names holds the earlier ones while it waits for the next. If its future then
+//! stops being polled without being dropped, the driver would renew those leases for ever.
 
 use std::{
     future::poll_fn,
@@ -20,12 +20,12 @@ use crate::{
 /// A task that gives up a call's leases if the call stays unpolled for a waiter ttl. Dropping the
 /// watchdog ends the task.
 pub(super) struct Watchdog {
-    attendance: Arc<Attendance>,
+    monitor: Arc<PollMonitor>,
     _task: Owned,
 }
 
-/// What a call shares with its watchdog.
-pub(super) struct Attendance {
+/// What a call shares with its watchdog: when it was last polled, and which leases it has.
+pub(super) struct PollMonitor {
     clock: Clock,
     /// How long the call may stay unpolled.
     idle_limit: Duration,
@@ -37,10 +37,12 @@ pub(super) struct Attendance {
 }
 
 impl Watchdog {
+    /// Spawns the watchdog's task. The call may stay unpolled for as long as a waiter may leave its
+    /// turn unused.
     pub(super) fn start(options: &Options) -> Self {
         let table = &options.client.table;
         let idle_limit = table.settings.timing.waiter_ttl(options.ttl);
-        let attendance = Arc::new(Attendance {
+        let monitor = Arc::new(PollMonitor {
             clock: table.clock,
             idle_limit,
             wake_interval: table.settings.timing.keep_alive(idle_limit),
@@ -50,19 +52,19 @@ impl Watchdog {
 
         // The caller's runtime may be the very thing that has stopped, so use the client's.
         let _entered = options.client.runtime.enter();
-        let task = Owned(spawn(attendance.clone().give_up_unpolled()));
+        let task = Owned(spawn(monitor.clone().give_up_unpolled()));
         Self {
-            attendance,
+            monitor,
             _task: task,
         }
     }
 
-    pub(super) fn attendance(&self) -> Arc<Attendance> {
-        self.attendance.clone()
+    pub(super) fn monitor(&self) -> Arc<PollMonitor> {
+        self.monitor.clone()
     }
 }
 
-impl Attendance {
+impl PollMonitor {
     /// Puts a lease under the watchdog's care.
     pub(super) fn add_lease(&self, lease: Watch) {
         lock(&self.leases).push(lease);
@@ -73,15 +75,17 @@ impl Attendance {
         std::mem::take(&mut lock(&self.leases))
     }
 
-    /// Awaits `work`, and records the time of each poll.
-    pub(super) async fn attend<T>(&self, work: impl Future<Output = T>) -> T {
+    /// Awaits `work`, and records the time of each poll, from which the watchdog sees that the
+    /// caller is still there.
+    pub(super) async fn record_polls<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let mut work = poll_fn(|cx| {
             *lock(&self.polled_at) = self.clock.now();
             work.as_mut().poll(cx)
         });
 
-        // The timer wakes the caller regularly, so that only a future that is not polled looks idle.
+        // A future that merely waits is not polled either. The timer wakes it regularly, so that
+        // the watchdog does not release the leases of a caller that is still awaiting it.
         loop {
             let wake_at = self.clock.now().plus(self.wake_interval);
             tokio::select! {
@@ -92,7 +96,9 @@ impl Attendance {
         }
     }
 
-    /// The watchdog's task. It never ends by itself, because the call may be polled again.
+    /// The watchdog's task: releases the call's leases whenever it has not been polled for
+    /// `idle_limit`. It never ends by itself, because the call may be polled again and get new
+    /// leases.
     async fn give_up_unpolled(self: Arc<Self>) {
         loop {
             let now = self.clock.now();

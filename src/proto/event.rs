@@ -22,7 +22,8 @@ pub(crate) struct Subject {
 pub(crate) enum EventKind {
     /// A quorum agreed on the ticket.
     InQueue { position: u64 },
-    /// The caller received a guard.
+    /// The request became the holder. A call for several names, or with a `min_hold`, gets its
+    /// guard later.
     Acquired { token: u64, wait: Duration },
     /// The request ended before its turn: it was dropped, left the queue, or timed out.
     Left { position: u64, wait: Duration },

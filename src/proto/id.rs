@@ -103,6 +103,7 @@ pub(crate) struct HolderId {
 }
 
 impl HolderId {
+    /// Builds the id of a request, in the format that the module describes.
     pub(crate) fn new(
         uuid: Uuid,
         client: &ClientId,

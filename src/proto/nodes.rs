@@ -1,8 +1,11 @@
 //! What a client knows of its nodes: their connections, their clocks, and their graces (R5).
 //!
-//! A restarted server may have forgotten leases that are still valid, so its grace runs from the
-//! start of its process. Without `wait_after_cold_start`, servers that seem to be a new deployment
-//! are exempt.
+//! A restarted server may have forgotten leases that are still valid. Its new votes therefore do
+//! not count during a *grace*, which runs from the start of its process. Locks are *paused* while
+//! graces keep a quorum from voting.
+//!
+//! Servers that have all just started for the first time are a *new deployment*, and have forgotten
+//! nothing. Without `wait_after_cold_start`, servers that seem to be one skip the grace.
 
 use std::time::Duration;
 
@@ -88,7 +91,8 @@ impl NodeClock {
     }
 
     /// Takes the reading `millis` from a reply, if it gives a better bound or shows that the clock
-    /// was set back.
+    /// was set back. Commands carry deadlines on this clock: too low a bound makes the node refuse
+    /// them as late, and too high a bound would let them run after the client has given up.
     pub(crate) fn learn(&mut self, millis: u64, sent: Time, received: Time, drift: f64) {
         let micros = millis.saturating_mul(1000);
         let is_better = micros >= self.at(received, drift);
@@ -161,6 +165,7 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
+    /// The nodes of a new client, whose connections are in the state `status`.
     pub(crate) fn new(status: Vec<Status>, timing: &Timing) -> Self {
         let mut nodes = Self {
             status: Vec::new(),
@@ -174,7 +179,8 @@ impl Nodes {
         nodes
     }
 
-    /// Records the present state of all connections.
+    /// Records the present state of all connections, and works out anew what depends on it: which
+    /// clocks are too far ahead, and when each node's grace ends.
     pub(crate) fn update(&mut self, status: Vec<Status>, now: Time, timing: &Timing) {
         debug_assert_eq!(
             status.len(),
@@ -225,7 +231,8 @@ impl Nodes {
         pushing.count() >= self.quorum().size()
     }
 
-    /// Whether a new client has yet to learn if a quorum can vote.
+    /// Whether a new client has yet to learn if a quorum can vote. A `try_lock` waits while this
+    /// holds, because it would otherwise fail only for being early.
     pub(crate) fn is_starting(&self, now: Time, timing: &Timing) -> bool {
         // Too few nodes have replied so far, but the others still may.
         if self.quorum_grace_end().is_none() {
@@ -234,7 +241,8 @@ impl Nodes {
             return self.quorum().possible_without(failed);
         }
 
-        // The pause may be only the time that the client needs to join a term.
+        // A pause may yet end at once: a replicated node may be about to admit this client, or the
+        // servers may prove to be a new deployment.
         let is_joining = self.status.iter().any(|status| status.resumes.is_some());
         (is_joining && self.is_paused(now)) || self.may_leave_grace(now, timing)
     }
@@ -316,7 +324,8 @@ impl Nodes {
         self.grace_ends[index]
     }
 
-    /// The error for a connected node that is in its grace.
+    /// The error for a connected node whose new votes do not count yet, with the reason and the
+    /// time that is left. `None` if the node is past its grace, or down.
     pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<Cause> {
         let left = self.grace_end(index).since(now);
         if left.is_zero() || self.session(index).is_err() {
@@ -400,6 +409,8 @@ impl Nodes {
         may_be_new && self.is_paused(now)
     }
 
+    /// Remembers the first server process that the client has reached on each node. Only those can
+    /// pass for a new deployment, because any later one is a restart that the client has witnessed.
     fn note_first_contacts(&mut self) {
         for (first_contact, status) in self.first_contacts.iter_mut().zip(&self.status) {
             if first_contact.is_none()
@@ -415,7 +426,8 @@ impl Nodes {
         }
     }
 
-    /// Decides whether the servers are a new deployment.
+    /// Decides whether the servers are a new deployment, and so may skip the grace: they all
+    /// started together, and no node is left that could show otherwise.
     fn note_deployment(&mut self, timing: &Timing) {
         // A server that answers late can still disprove it. An older one may know of leases that the
         // others have forgotten. A younger one makes later clients wait for the grace, and their
@@ -430,8 +442,8 @@ impl Nodes {
         }
     }
 
-    /// The earliest start of the first incarnations, if they all started together and may pass for
-    /// a new deployment.
+    /// When the first servers that this client has reached started, if they all did so within a few
+    /// seconds, as a new deployment does. `None` also if the settings demand a grace anyway.
     fn common_start(&self, timing: &Timing) -> Option<Time> {
         let contacts = self.first_contacts.iter().flatten();
         let incarnations = contacts.map(|contact| contact.incarnation);
@@ -450,7 +462,9 @@ impl Nodes {
         (latest.since(earliest) <= TOGETHER).then_some(earliest)
     }
 
-    /// Whether the client has reached all nodes, or a quorum while the rest failed.
+    /// Whether the client has reached all nodes, or a quorum while the rest failed. Until then it
+    /// must not assume a new deployment, since a node that has yet to reply may be older and know
+    /// of a lease.
     fn has_heard_all(&self) -> bool {
         let contacts = self.first_contacts.iter().flatten();
         let attempts = contacts.map(|contact| contact.attempt);
@@ -466,7 +480,8 @@ impl Nodes {
         })
     }
 
-    /// Whether a node's `incarnation` belongs to a new deployment.
+    /// Whether the server process `incarnation` on a node belongs to a new deployment, and so may
+    /// vote without a grace.
     fn is_newly_deployed(&self, index: NodeIndex, incarnation: Incarnation) -> bool {
         let Some(deployed_at) = self.deployed_at else {
             return false;

@@ -1,10 +1,11 @@
 //! How a request for permits makes sure that they are free (S8).
 //!
 //! A quorum of votes is not enough: with two permits, three nodes could vote for {1, 2}, {2, 3} and
-//! {3, 1}. So a request with a quorum *scans*: every node lists the requests that have its votes.
-//! An id is *cleared* once a quorum of one round's lists lack it, and stays cleared. The request
-//! gets its permits when the ids that are not cleared fit into the limit. See *Permits* in
-//! `docs/protocol.md` for why that is safe.
+//! {3, 1}. So a request with a quorum *scans*: in each *round*, it asks every node to list the
+//! requests that have its votes. A holder has a quorum of votes, so a request that is missing from
+//! a quorum of one round's lists is *ruled out* as a holder. The others are *suspects*. The
+//! scanning request gets its permits when they fit into the limit beside those of all suspects. See
+//! *Permits* in `docs/protocol.md` for why that is safe.
 
 use super::{
     message::{List, Listed},
@@ -26,7 +27,7 @@ pub(crate) struct Scan {
     rounds: u32,
     /// The lists of the present round.
     lists: Vec<(NodeIndex, List)>,
-    /// The requests that are not cleared; `None` until a quorum has sent lists.
+    /// The requests that may hold permits; `None` until a quorum has sent lists.
     suspects: Option<Vec<Listed>>,
 }
 
@@ -65,7 +66,8 @@ impl Scan {
         self.lists.len()
     }
 
-    /// Adds a node's list to the present round, and clears the requests that a quorum does not list.
+    /// Adds a node's list to the present round. Once a quorum has sent lists, narrows the suspects
+    /// down to the requests that may still have a quorum of votes.
     pub(crate) fn add(&mut self, node: NodeIndex, list: List, quorum: Quorum) {
         self.lists.retain(|(other, _)| *other != node);
         self.lists.push((node, list));
@@ -77,7 +79,8 @@ impl Scan {
         let lists = self.lists.iter().map(|(_, list)| &**list);
         let mut suspects = on_at_least(spare + 1, lists);
 
-        // A request that an earlier round has cleared stays cleared.
+        // A request that an earlier round has ruled out stays so. If it gets a quorum later, its
+        // own scan will count this request.
         if let Some(earlier) = &self.suspects {
             suspects.retain(|suspect| earlier.binary_search(suspect).is_ok());
         }

@@ -1,4 +1,9 @@
 //! When a request gets the lock, and with which token (R9, R10, R11).
+//!
+//! A node's *vote* is the lock's key on that node, and a quorum of valid votes is a *grant*. Each
+//! node has a *counter*, which supplies the fencing tokens and the *tickets* that order the queue.
+//! A node that has just restarted or failed over is in its *grace*: it may have forgotten a holder,
+//! so its new votes do not count yet. A *try* is a request that ends if the lock is taken.
 
 use super::{
     Aside, CallFailure, Cx, End, Hold, LeaseState, Limit, Phase, Polled, Request, Step, Tally,
@@ -24,7 +29,7 @@ impl Request {
         hold: Option<Hold>,
         cx: Cx<'_>,
     ) -> Polled<u64> {
-        self.attend(cx.now);
+        self.rejoin_if_unpolled(cx.now);
         if let Some(token) = self.take(hold, cx) {
             return Step::Ready(Ok(token));
         }
@@ -68,7 +73,11 @@ impl Request {
         !self.quorum().possible_without(given_up)
     }
 
-    /// Whether a node can help to grant this request, and if not, why.
+    /// Whether a node can help to grant this request, and if not, why. The verdicts decide whether
+    /// waiting is hopeless, and which nodes an error names.
+    ///
+    /// A node that queues the request behind another one works as it should, and so agrees. A
+    /// node's grace counts as a failure only if the grace is what holds the request up.
     fn obstacle(&self, node: NodeIndex, cx: Cx<'_>) -> Verdict {
         if let Some(cause) = self.failure(node, cx) {
             return Verdict::Fails(cause.clone());
@@ -76,16 +85,17 @@ impl Request {
 
         let vote = &self.votes[node];
         let (is_held_up_by_grace, otherwise) = match vote.standing() {
-            // While locks are paused, the request in the way cannot have the lock either.
+            // While a quorum is in its grace, the request ahead cannot have the lock either.
             Standing::Waiting { .. } => (cx.nodes.is_paused(cx.now), Verdict::Agrees),
-            // A request that stands aside has only sent releases.
+            // The request has left the queue for a while, and has asked for no vote.
             Standing::Released { .. } => (false, Verdict::Agrees),
-            // The node has yet to learn the ticket or the token (R9).
+            // One more command must raise the node's counter to the ticket or the token (R9).
             Standing::Voted { counter, .. } if *counter < self.floor(cx.now) => {
                 (!vote.is_valid(cx.now), Verdict::Open)
             }
             Standing::Voted { .. } => (!vote.is_valid(cx.now), Verdict::Agrees),
-            // A try fails for any grace that it is told of, so it first waits for the node's reply.
+            // The node has not replied yet. A try fails as soon as too many nodes do, so it waits
+            // for the reply before it blames the grace.
             _ => (!self.is_try, Verdict::Open),
         };
 
@@ -95,15 +105,16 @@ impl Request {
         }
     }
 
-    /// Whether a quorum has recorded the ticket. Fails if `queue_length` waiters or more are ahead,
-    /// or too few nodes reply (R10).
+    /// Polls the public `enqueue`, which is ready once a quorum has recorded the ticket: from then
+    /// on, no later request can get ahead. Fails if `queue_length` waiters or more are ahead, or
+    /// too few nodes reply (R10).
     pub(crate) fn poll_enqueue(
         &mut self,
         limit: Limit,
         queue_length: u64,
         cx: Cx<'_>,
     ) -> Polled<()> {
-        self.attend(cx.now);
+        self.rejoin_if_unpolled(cx.now);
         if self.ended().is_some() {
             return Step::fail(ErrorKind::ShutDown);
         }
@@ -117,8 +128,10 @@ impl Request {
             return Step::Ready(Ok(()));
         }
 
+        // A failed node may recover, so the call gives up on it only if the failure is permanent,
+        // such as a wrong password, or if there is no time to wait.
         let is_out_of_time = gives_up_at <= cx.now;
-        let can_wait = !limit.is_attempt && !is_out_of_time;
+        let can_wait = !limit.is_no_wait && !is_out_of_time;
         let tally = self.tally(|node| self.recording(node, cx));
         let given_up = tally
             .failures
@@ -141,13 +154,15 @@ impl Request {
         self.quorum().reached(recorded.filter_map(Vote::ahead))
     }
 
-    /// Whether a node does its part to record the ticket, and if not, why.
+    /// Whether a node does its part to record the ticket, and if not, why. That takes two steps:
+    /// each node proposes a number, and then stores the one that the request has chosen.
     fn recording(&self, node: NodeIndex, cx: Cx<'_>) -> Verdict {
         if let Some(cause) = self.failure(node, cx) {
             return Verdict::Fails(cause.clone());
         }
 
-        // Until a quorum has agreed on a ticket, a node can do no more than to give a place.
+        // Until the request has chosen its ticket, a node can do no more than to propose one. An
+        // error must not blame that node for the silence of the others.
         let vote = &self.votes[node];
         let has_proposed = self.ticket.is_none() && vote.ahead().is_some();
         if has_proposed || self.is_recorded(vote) {
@@ -179,17 +194,20 @@ impl Request {
         self.is_foremost = true;
     }
 
-    /// Notes that the caller is polling. A request that stood aside because it was not polled
-    /// rejoins the queue with its ticket (C4).
-    fn attend(&mut self, now: Time) {
+    /// Returns the request to the queue with its old ticket, if it had passed its turn on because
+    /// its caller was not polling (C4).
+    fn rejoin_if_unpolled(&mut self, now: Time) {
         if matches!(self.phase, Phase::Aside(Aside::Unpolled)) {
             self.phase = Phase::WAITING;
             self.progress.restart(now);
         }
     }
 
-    /// Makes the request the holder if it has a fresh grant, and returns its token. Without `hold`,
-    /// the lease is renewed until a guard gets it.
+    /// Makes the request the holder if it has a grant with enough validity left, and returns its
+    /// token.
+    ///
+    /// `hold` has the options of the guard. It is `None` if the call needs more before it can make
+    /// a guard, such as the other names of a `lock_all`. The lease is then renewed in the meantime.
     fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
         let token = self.fresh_grant(cx)?;
         let valid_until = self.valid_until(cx.now)?;
@@ -226,21 +244,24 @@ impl Request {
         }
         let token = self.token(now)?;
 
-        // After an outage, only newer replies show whether an earlier waiter has returned (F2).
+        // After an outage, earlier waiters get until `resumes_at` to return to the queue. Going by
+        // replies from before that time could overtake them (F2).
         if let Some(resumes_at) = self.progress.resumes_at()
             && self.known_as_of() < resumes_at
         {
             return None;
         }
 
+        // For a semaphore on several nodes, more requests can have a quorum than there are permits.
+        // The scan, which counts the other holders, must also have found room (S8).
         if self.needs_scan() && !self.scan()?.has_room(self.listed()) {
             return None;
         }
         Some(token)
     }
 
-    /// Like `grant`, but only while half of the validity is left. After a pause, the next replies
-    /// restore the validity.
+    /// Like `grant`, but only while half of the validity is left. A caller that was paused thus
+    /// waits for the next replies, instead of getting a lease that is nearly over.
     pub(super) fn fresh_grant(&self, cx: Cx<'_>) -> Option<u64> {
         let token = self.grant(cx.now)?;
         let time_left = self.valid_until(cx.now)?.since(cx.now);

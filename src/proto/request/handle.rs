@@ -1,4 +1,15 @@
 //! How a request handles replies, pushes, reconnects and the passing of time.
+//!
+//! This file relies on these terms:
+//!
+//! - A node's *vote* is the lock's key on that node, and a *place* is an entry in its queue. The
+//!   *ticket* orders the places. A *try* is a request that ends if the lock is taken.
+//! - A *round* is one query of all nodes. Rounds are numbered, to tell new replies from old ones.
+//! - A holder *repairs* a vote that it lacks, by taking the key on that node again.
+//! - A *scan* is for semaphores on several nodes, where more requests can have a quorum than there
+//!   are permits. It fetches each node's list of the requests with votes, to count the holders.
+//! - A node that has just restarted or failed over is in its *grace*: its new votes do not count
+//!   yet. Locks are *paused* while graces keep a quorum from voting.
 
 use super::{Aside, Cx, End, Phase, Request};
 use crate::{
@@ -15,7 +26,8 @@ use crate::{
 };
 
 impl Request {
-    /// Ends the open call to a node.
+    /// Ends the open call to a node with its reply or its failure, and makes the transitions that
+    /// follow, such as a waiter's turn or the loss of a lease.
     pub(crate) fn handle_reply(
         &mut self,
         node: NodeIndex,
@@ -74,8 +86,10 @@ impl Request {
         }
     }
 
+    /// Records a node's reply. If a waiter has got the vote, the reply may also tell it to yield to
+    /// an earlier waiter, or bring the list that a request for a semaphore's permits has asked for.
     fn on_reply(&mut self, node: NodeIndex, reply: Reply, cx: Cx<'_>) {
-        let reply = self.unwrap_foreign(reply);
+        let reply = self.note_foreign(reply);
 
         if self.lease().is_some() {
             self.on_reply_to_holder(node, &reply, cx);
@@ -93,12 +107,16 @@ impl Request {
             return;
         };
 
+        // An earlier ticket waits on this node, or the node has granted too many permits. If
+        // waiters kept such votes, each could have a few and none a quorum (R2).
         if outranked {
             self.give_back();
             return;
         }
 
-        // Only the lists of one round can clear an id together (S8).
+        // The rest is for semaphores: `owners` lists the requests that have this node's votes, and
+        // the scan counts the holders from such lists. A late list from an earlier round is
+        // dropped, because mixing rounds could overlook a holder and exceed the limit (S8).
         let is_of_this_round = self.votes[node].call().replied_round() == self.round;
         if is_of_this_round
             && let Some(scan) = scan
@@ -108,9 +126,10 @@ impl Request {
         }
     }
 
-    /// Notes whether the lock's key has a value that this crate did not write, and returns the
-    /// actual reply.
-    fn unwrap_foreign(&mut self, reply: Reply) -> Reply {
+    /// Notes whether the lock's key has a value that this crate did not write, such as another
+    /// library's lock, so that the log and a timeout can name that cause. Returns the reply without
+    /// its `Foreign` wrapper.
+    fn note_foreign(&mut self, reply: Reply) -> Reply {
         let Reply::Foreign(actual) = reply else {
             self.is_foreign = false;
             return reply;
@@ -125,22 +144,31 @@ impl Request {
 
     // ---- A holder
 
+    /// Records a node's reply to a holder: the node has renewed the vote, an operator has revoked
+    /// the lease, or the node does not have the vote.
     fn on_reply_to_holder(&mut self, node: NodeIndex, reply: &Reply, cx: Cx<'_>) {
-        let was_valid_until = self.valid_until(cx.now);
+        let old_valid_until = self.valid_until(cx.now);
         let vote = &mut self.votes[node];
-        let was_valid = vote.is_valid(cx.now);
+        let had_valid_vote = vote.is_valid(cx.now);
         vote.on_reply(reply, cx.now, cx.timing);
-        let was_deleted = was_valid && !vote.is_valid(cx.now);
+
+        // If this reply has ended a valid vote, somebody has deleted the key. The whole lease may
+        // be gone then, so `on_denial` has a quorum confirm it before the holder takes the key
+        // again.
+        let is_vote_deleted = had_valid_vote && !vote.is_valid(cx.now);
 
         match reply {
-            Reply::Voted { .. } => self.note_renewal(was_valid_until, cx),
+            Reply::Voted { .. } => self.note_renewal(old_valid_until, cx),
             Reply::Revoked => self.let_expire(LeaseLost::Revoked, cx),
-            _ => self.on_denial(was_deleted, cx),
+            _ => self.on_denial(is_vote_deleted, cx),
         }
     }
 
-    /// Handles a node's reply that the holder has no vote there (R7).
-    fn on_denial(&mut self, was_deleted: bool, cx: Cx<'_>) {
+    /// Handles a node's reply that the holder has no vote there. The lease is lost if no quorum is
+    /// left. Otherwise the holder goes on, and will repair the vote (R7).
+    fn on_denial(&mut self, is_vote_deleted: bool, cx: Cx<'_>) {
+        // A vote that a restarted node has forgotten stays valid during the grace. But if a quorum
+        // has forgotten the lease, repairs would only hide the loss.
         let has_quorum = self.valid_until(cx.now).is_some();
         let forgotten = self.count(|vote| vote.is_forgotten(cx.now));
         if !has_quorum || forgotten >= self.quorum().size() {
@@ -150,7 +178,7 @@ impl Request {
 
         // Whatever deleted this vote may have deleted others, and a repair would hide that. So a
         // quorum must first confirm the lease.
-        if was_deleted {
+        if is_vote_deleted {
             let round = self.ask_all();
             if let Some(lease) = self.lease_mut() {
                 lease.doubted_round = Some(round);
@@ -158,9 +186,10 @@ impl Request {
         }
     }
 
-    /// Reports a renewal if a reply has advanced the lease from `was_valid_until`.
-    fn note_renewal(&mut self, was_valid_until: Option<Time>, cx: Cx<'_>) {
-        let Some((old_end, new_end)) = was_valid_until.zip(self.valid_until(cx.now)) else {
+    /// Emits one `Renewed` event for each renewal of the lease, although every node replies to it.
+    /// `old_valid_until` is the end of the validity before this reply.
+    fn note_renewal(&mut self, old_valid_until: Option<Time>, cx: Cx<'_>) {
+        let Some((old_end, new_end)) = old_valid_until.zip(self.valid_until(cx.now)) else {
             return;
         };
         let Some(lease) = self.lease_mut() else {
@@ -183,7 +212,8 @@ impl Request {
         self.events.push(event);
     }
 
-    /// Ends a lease whose time is up, or else drops a doubt that a quorum has settled.
+    /// Ends a lease whose time is up. Otherwise, if a deleted vote had put the lease in doubt and a
+    /// quorum has confirmed it since, lets the holder repair its votes again.
     fn advance_holder(&mut self, cx: Cx<'_>) {
         let Some(lease) = self.lease() else {
             return;
@@ -225,19 +255,21 @@ impl Request {
         self.events.push(EventKind::Split);
     }
 
-    /// Draws the conclusions from a waiter's votes: its ticket, its position and its turn.
+    /// Draws the conclusions from a waiter's votes: its ticket, its position, and whether its turn
+    /// has come. A try ends here if the lock is taken.
     fn advance_waiter(&mut self, cx: Cx<'_>) {
         if self.is_try && self.is_blocked(cx) {
             self.end(End::NotFree, cx);
             return;
         }
 
-        self.agree(cx);
-        self.move_up(cx.now);
+        self.agree_on_ticket(cx);
+        self.update_position(cx.now);
         self.advance_scan(cx);
         let granted_at = self.note_grant(cx.now);
 
-        // A waiter must not block the queue if its caller or its nodes have gone silent (C4, R2).
+        // A waiter would block the queue if its caller left the turn unused, or if it kept votes
+        // while it cannot reach a quorum. So it releases everything but keeps its ticket (C4, R2).
         let waiter_ttl = cx.timing.waiter_ttl(self.ttl);
         if let Some(granted_at) = granted_at
             && granted_at.plus(waiter_ttl) <= cx.now
@@ -256,9 +288,14 @@ impl Request {
         }
     }
 
-    /// Whether a quorum agrees on the requests ahead of a try, and those leave no room for it (R11).
+    /// Whether a try has certainly failed: a quorum names the same requests ahead of it, and those
+    /// leave no room for it (R11).
+    ///
+    /// Refusals alone are not enough. Simultaneous tries can split the votes, and if each gave up
+    /// then, nobody would get a free lock.
     fn is_blocked(&self, cx: Cx<'_>) -> bool {
-        // Votes that were seen during a pause may never count, and their requests may give up (L1).
+        // While locks are paused, the votes in the way may never count, and their requests may give
+        // up. Replies from that time do not show that the lock is taken (L1).
         if self.known_as_of() < cx.nodes.paused_until() {
             return false;
         }
@@ -272,6 +309,7 @@ impl Request {
             return false;
         }
 
+        // A lock is treated like a semaphore here: each request weighs 1, and the limit is 1.
         let lists = refusals.flat_map(|in_front| [&*in_front.owners, &*in_front.waiters]);
         let ahead_on_quorum = scan::on_at_least(quorum, lists);
         let own = self.listed();
@@ -280,14 +318,15 @@ impl Request {
 
     /// Takes the highest proposal as the ticket, once a quorum has made one. Any later request gets
     /// a higher ticket, because its quorum includes a node whose counter has reached ours (F1).
-    fn agree(&mut self, cx: Cx<'_>) {
+    fn agree_on_ticket(&mut self, cx: Cx<'_>) {
         let proposals = self.votes.iter().filter_map(Vote::proposal);
         if self.ticket.is_some() || proposals.clone().count() < self.quorum().size() {
             return;
         }
         self.ticket = proposals.max();
 
-        // Time spent in the driver's send queues does not count as waiting (L1).
+        // The time limit starts when a quorum was asked. Otherwise a request that has long waited
+        // in the driver's own send queues could time out at once (L1).
         let send_times = self
             .votes
             .iter()
@@ -298,7 +337,8 @@ impl Request {
         self.report_grace(cx);
     }
 
-    /// Reports the restarted nodes that keep this request from a quorum.
+    /// Emits an event if this request must wait because too many nodes have just restarted. Without
+    /// it, an operator would see a free lock that nobody gets, and no reason.
     fn report_grace(&mut self, cx: Cx<'_>) {
         // A new client may yet find that the servers are a new deployment, which has no grace.
         if !cx.nodes.is_paused(cx.now) || cx.nodes.is_starting(cx.now, cx.timing) {
@@ -316,9 +356,9 @@ impl Request {
         }
     }
 
-    /// Notes how many waiters are ahead: the smallest number that a quorum of the nodes does not
-    /// exceed.
-    fn move_up(&mut self, now: Time) {
+    /// Notes how many waiters are ahead, which the caller can watch and which restarts its time
+    /// limit. The nodes may disagree, so this is the smallest number that a quorum does not exceed.
+    fn update_position(&mut self, now: Time) {
         // A try never has a position, and neither has a request that all nodes grant at once.
         let has_queued = self.progress.has_queued();
         let must_queue = !self.is_try && self.votes.iter().any(Vote::is_denied);
@@ -336,7 +376,8 @@ impl Request {
         }
     }
 
-    /// Records whether the waiter's turn has come, and returns since when.
+    /// Records whether the waiter's turn has come, and returns since when. The time shows when a
+    /// caller has left its turn unused for too long.
     fn note_grant(&mut self, now: Time) -> Option<Time> {
         let is_granted = self.grant(now).is_some();
         let Phase::Waiting { granted_at, .. } = &mut self.phase else {
@@ -351,7 +392,8 @@ impl Request {
         *granted_at
     }
 
-    /// Begins, continues or abandons the scan of a request for permits.
+    /// For a semaphore on several nodes, asks all nodes for their lists of holders once the request
+    /// has a quorum of votes. Asks again whenever the next round is due, until the lists show room.
     fn advance_scan(&mut self, cx: Cx<'_>) {
         if !self.needs_scan() {
             return;
@@ -362,7 +404,8 @@ impl Request {
             return;
         };
 
-        // What a scan has cleared holds only while the quorum of votes is unbroken (S8).
+        // Requests that get their votes later must see this one in their own scans, which takes an
+        // unbroken quorum. After a gap, the findings so far prove nothing (S8).
         if !has_quorum {
             *scan = None;
             return;
@@ -377,8 +420,8 @@ impl Request {
         self.prompt_working_nodes();
     }
 
-    /// When the next round of the scan is due; `None` if there is no scan, it has passed, or a
-    /// quorum has yet to reply.
+    /// When a request for permits asks the nodes for their lists of holders again. `None` if there
+    /// is no scan, the scan has found room, or a quorum has yet to reply.
     pub(super) fn next_scan_round(&self, cx: Cx<'_>) -> Option<Time> {
         let scan = self.scan()?;
         let quorum = self.quorum().size();
@@ -398,8 +441,11 @@ impl Request {
         Some(scan.next_round_at(is_complete).min(at_the_latest))
     }
 
-    /// If too many nodes are failing, when the waiter will have had no reply from a quorum for a
-    /// whole waiter ttl (R2).
+    /// When a waiter that cannot reach a quorum releases its votes and places, so that it does not
+    /// block others on the nodes that it still reaches (R2). `None` unless too many nodes are
+    /// failing.
+    ///
+    /// That is a whole waiter ttl after a quorum last replied, so a short outage changes nothing.
     pub(super) fn cut_off_at(&self, cx: Cx<'_>) -> Option<Time> {
         if !self.is_cut_off(cx) {
             return None;

@@ -1,4 +1,8 @@
 //! A request that holds its lock: extending and confirming the lease (R7).
+//!
+//! A node's *vote* is the lock's key on that node, and the lease lasts while a quorum of votes is
+//! valid. A *round* is one numbered query of all nodes. `verify` and `extend` begin a round and
+//! wait for a quorum to confirm it, so that no older reply can pass for their answer.
 
 use std::time::Duration;
 
@@ -14,8 +18,8 @@ use crate::{
 };
 
 impl Request {
-    /// Whether a quorum has confirmed the lease in `round` or later. Failed nodes are retried until
-    /// `gives_up_at`.
+    /// Polls a call such as `verify` or `extend`, which is ready once a quorum has confirmed the
+    /// lease in `round` or later. Failed nodes are retried until `gives_up_at`.
     pub(crate) fn poll_confirm(&self, round: u32, gives_up_at: Time, cx: Cx<'_>) -> Polled<()> {
         if self.ended().is_some() {
             let why = self.loss().unwrap_or(LeaseLost::Released);
@@ -44,6 +48,7 @@ impl Request {
         lease.keep_for(lease.ttl.max(hold.min_hold), now);
         lease.max_hold_end = hold.max_hold.map(|max_hold| now.plus(max_hold));
 
+        // From now on, a release leaves the lock taken for the rest of the `min_hold`.
         self.taken_until = (!hold.min_hold.is_zero()).then(|| now.plus(hold.min_hold));
         true
     }
@@ -83,15 +88,16 @@ impl Request {
         }
     }
 
-    /// Ends a lease whose work may still be running, and leaves its votes to expire. A release
-    /// would cut short the validity that the guard reported.
+    /// Ends a lease whose work may still be running, as after a revocation or a shutdown, and
+    /// leaves its votes to expire. A release would let the next holder in before the time that the
+    /// guard has promised to that work.
     pub(crate) fn let_expire(&mut self, why: LeaseLost, cx: Cx<'_>) {
         if self.lease().is_none() {
             return;
         }
         self.lose(why, cx);
 
-        // A node that has denied its vote has at most a place, which can go.
+        // A node without the vote has at most a place in its queue, and releasing that is harmless.
         for vote in &mut self.votes {
             if !vote.is_denied() {
                 vote.abandon();
@@ -158,7 +164,8 @@ impl Request {
             return Verdict::Fails(cause.clone());
         }
 
-        // A holder that waits in a node's queue keeps polling it, so such a call promises nothing.
+        // The node may still confirm if a command is due or in flight. But a holder that queues for
+        // this node's vote polls it all the time, and waiting for those replies might never end.
         let has_replied = vote.call().replied_round() >= round;
         let is_command_due = self.due(node, cx).is_some_and(|due| due <= cx.now);
         let is_reply_expected = vote.call().is_open() && !vote.is_waiting();
@@ -180,7 +187,8 @@ impl LeaseState {
         self.keep_until = self.keep_until.max(now.plus(duration));
     }
 
-    /// The ttl to request for a vote now (R7).
+    /// The ttl to request for a vote now: the whole ttl while the lease is renewed automatically,
+    /// and otherwise only the time that was already promised, so that the lease runs out (R7).
     pub(super) fn wanted_ttl(&self, cx: Cx<'_>) -> Duration {
         let mut ttl = self.keep_until.since(cx.now);
         if self.auto_extend {

@@ -19,7 +19,7 @@ pub(crate) enum Wait {
 
 impl Wait {
     pub(crate) const FOREVER: Self = Self::WhileMoving(None);
-    pub(crate) const ONE_ATTEMPT: Self = Self::AtMost(Duration::ZERO);
+    pub(crate) const NO_WAIT: Self = Self::AtMost(Duration::ZERO);
 }
 
 /// The time limit of a wait, regardless of what blocks the request.
@@ -27,9 +27,9 @@ impl Wait {
 pub(crate) struct Limit {
     pub(crate) wait: Wait,
     pub(crate) since: Time,
-    /// Whether the call as a whole is a single attempt. A call for several names begins with tries
-    /// even if it is not.
-    pub(crate) is_attempt: bool,
+    /// Whether the call does not wait for a holder, like `try_lock`. A `lock_all` that may wait
+    /// begins with tries too, so this differs from `Request::is_try`.
+    pub(crate) is_no_wait: bool,
     /// Whether an earlier request of the same call has found its lock taken.
     pub(crate) was_blocked: bool,
 }
@@ -73,8 +73,9 @@ impl Request {
     fn stalls_at(&mut self, stall_timeout: Duration, cx: Cx<'_>) -> Time {
         let mut timeout = stall_timeout;
         let mut waits_from = self.progress.moved_at();
+        // A try has a short limit of its own (R11). Other requests do not count the time for which
+        // a restart or a failover has paused all locks.
         if self.is_try {
-            // A try has a limit of its own, and does not wait for the end of a grace (R11).
             timeout = cx.timing.try_limit();
         } else {
             waits_from = waits_from.max(cx.nodes.paused_until());
@@ -85,6 +86,7 @@ impl Request {
             return end;
         }
 
+        // The time is up, so query the nodes, but only once for this limit.
         if self
             .progress
             .checked_at()
@@ -147,7 +149,8 @@ impl Request {
     /// The failure of a request whose time limit has ended although nothing was in its way. The
     /// limit was too short, or the caller did not poll, so the silent nodes are not to blame.
     pub(super) fn out_of_time(&self, tally: &Tally) -> CallFailure {
-        // A quorum that agrees has yet to reply to the request's next round.
+        // If a quorum agrees and the request has still not succeeded, it needed one more round
+        // trip. The error must not show those nodes as agreeing, or it would report a quorum.
         let is_between_rounds = tally.agreed >= self.quorum().size();
 
         let verdict = |node| {

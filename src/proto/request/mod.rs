@@ -9,6 +9,11 @@
 //!          Held ─▶ Ended       any phase can end; an ended request only releases
 //! ```
 //!
+//! A node gives the request either its *vote*, which is the lock's key on that node, or a *place*
+//! in its queue. The *ticket* is the number that orders the places. A waiter that *stands aside*
+//! gives up its votes and places for a while, so that it blocks nobody, but keeps its ticket. A
+//! *try* is a request that ends if the lock is taken, as for `try_lock`.
+//!
 //! A request does no I/O. As in quinn-proto, events go in through `handle_*` methods, and results
 //! come out of `poll_*` methods:
 //!
@@ -241,6 +246,7 @@ enum Verdict {
 }
 
 impl Request {
+    /// A waiting request that has sent nothing yet. Its first command to each node is due at once.
     pub(crate) fn new(
         resource: Arc<Resource>,
         id: HolderId,
@@ -334,11 +340,17 @@ impl Request {
         self.validities(now).map(|validity| validity.until).max()
     }
 
-    /// Whether the request has nothing left to restore on a node's session `session_id` (R14).
+    /// Whether the request has nothing left to restore on a new primary, which the node's session
+    /// `session_id` leads to (R14).
+    ///
+    /// After a failover, the primary grants no locks until every client has reported this for all
+    /// its requests. A report that came too soon would let the primary give away a lock that is
+    /// still held.
     pub(crate) fn is_reclaimed(&self, node: NodeIndex, session_id: u64, now: Time) -> bool {
         let vote = &self.votes[node];
 
-        // No work relies on a vote beyond the lease's `max_hold`.
+        // No work relies on a vote beyond the lease's `max_hold`, so the restored vote need not
+        // last longer.
         let max_hold_end = self.lease().and_then(|lease| lease.max_hold_end);
         if vote.is_restored(session_id, max_hold_end.unwrap_or(Time::NEVER), now) {
             return true;
@@ -349,7 +361,8 @@ impl Request {
             return true;
         }
 
-        // A waiter that was cut off must first return to the queue, or later waiters would pass it.
+        // A waiter must first get its place back, even one that stands aside for lack of a quorum.
+        // Otherwise later waiters would pass it.
         let needs_place = matches!(
             self.phase,
             Phase::Waiting { .. } | Phase::Aside(Aside::CutOff)
@@ -367,7 +380,8 @@ impl Request {
         self.count(|vote| vote.is_valid(now) && !vote.is_denied()) <= quorum
     }
 
-    /// Takes the events that have happened since the last call.
+    /// Takes the events that have happened since the last call, for the log and the metrics. The
+    /// [`Subject`] says which request they are about.
     pub(crate) fn poll_events(&mut self) -> Option<(Subject, Vec<EventKind>)> {
         if self.events.is_empty() {
             return None;
@@ -409,8 +423,8 @@ impl Request {
         }
     }
 
-    /// Whether a quorum of votes is not enough for the request. On a single node, a vote is the
-    /// permit.
+    /// Whether the request is for a semaphore on several nodes, where a quorum of votes does not
+    /// prove that permits are free. On a single node, a vote is the permit.
     fn needs_scan(&self) -> bool {
         matches!(self.id.kind(), Kind::Permit { .. }) && self.votes.len() > 1
     }
@@ -468,14 +482,15 @@ impl Request {
 
     // ---- The nodes
 
-    /// Why a node is unusable: it has no connection, a waiter avoids its clock, or the last call
-    /// failed.
+    /// Why this request cannot use a node: there is no connection, the node's clock is far ahead,
+    /// or the last call failed.
     fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a Cause> {
         if let Err(cause) = cx.nodes.session(node) {
             return Some(cause);
         }
 
-        // A holder already has its token, so a clock that is ahead can do it no harm (R8).
+        // Tokens follow the clocks, so a clock that is far ahead would inflate a waiter's token
+        // (R8). A holder already has its token, and can go on using the node.
         if self.waits()
             && let Some(cause) = cx.nodes.clock_error(node)
         {

@@ -40,6 +40,8 @@ enum Stage {
 }
 
 impl Request {
+    /// Summarises the request for the driver, which wakes the caller only if the summary differs
+    /// from the last one. Failing nodes are counted, because enough of them make the call fail.
     pub(crate) fn outlook(&self, cx: Cx<'_>) -> Outlook {
         let mut outlook = Outlook {
             stage: self.stage(cx),
@@ -61,6 +63,8 @@ impl Request {
         outlook
     }
 
+    /// The facts that a caller may be waiting for in the present phase. Each fact is left out
+    /// unless a caller needs it, since every change costs a wakeup.
     fn stage(&self, cx: Cx<'_>) -> Stage {
         match self.phase {
             Phase::Waiting { .. } => Stage::Waiting {

@@ -1,4 +1,7 @@
 //! The end of a request, and the release of its votes and places (C1, C3).
+//!
+//! A *vote* is the lock's key on one node, and a *place* is an entry in that node's queue. A
+//! *successor* is the primary that takes over in a failover, and may lack the latest releases.
 
 use std::{sync::Arc, time::Duration};
 
@@ -68,7 +71,8 @@ impl Request {
         self.phase = Phase::Ended { end, at: cx.now };
         self.hint = None;
 
-        // The client's next request must not overtake the release (R1).
+        // The release must not wait for the rate limiter. Otherwise the client's next request could
+        // overtake it, and a `try_lock` right after a drop would find the lock taken (R1).
         for vote in &mut self.votes {
             vote.call_mut().reset_pace();
         }
@@ -105,7 +109,8 @@ impl Request {
 
     /// The event for a lost lease, with the evidence that an operator needs.
     fn loss_event(&self, lease: &LeaseState, why: LeaseLost, cx: Cx<'_>) -> EventKind {
-        // As seen from the origin, the votes that have run out are valid, too.
+        // `overdue` is how late the client has noticed the expiry, as after a stall of the process.
+        // Asking as of the earliest time includes the votes that have run out by now.
         let overdue = match self.valid_until(Time::ORIGIN) {
             Some(expired_at) if why == LeaseLost::Expired => cx.now.since(expired_at),
             _ => Duration::ZERO,
@@ -151,7 +156,9 @@ impl Request {
         }
     }
 
-    /// The outcome of an ended request's release; `None` while it is undecided.
+    /// The outcome of an ended request's release: `Ok(true)` if a quorum has confirmed it, and
+    /// `Ok(false)` if so many nodes had nothing to release that the lease must have been lost. An
+    /// error means that too many nodes are failing, and `None` that more replies are needed.
     pub(super) fn release_outcome(&self, cx: Cx<'_>) -> Option<Result<bool, Tally>> {
         let quorum = self.quorum();
 
@@ -227,7 +234,9 @@ impl Request {
         self.ended().is_some() && awaits_other_reply && vote.call().failure().is_none()
     }
 
-    /// The release that a node has confirmed, unless the vote would have expired by now anyway.
+    /// The release that a node has confirmed, which the driver keeps in order to repeat it after a
+    /// failover. A successor that missed it would keep the lock taken (R16). `None` if there is no
+    /// such release, or the vote would have expired by now anyway.
     pub(crate) fn confirmed_release(&self, node: NodeIndex, now: Time) -> Option<Release> {
         let removed = self.votes[node].removed()?;
         if removed.expires <= now {

@@ -1,4 +1,9 @@
 //! When a request sends its next command to each node, and when it must be woken.
+//!
+//! A node gives a request its *vote*, which is the lock's key, or else a *place* in its queue. A
+//! place expires unless *keep-alives* refresh it. When a waiter's turn comes, the node tells it by
+//! a *push*, a Pub/Sub message. A holder *repairs* a vote that it lacks by taking the key again, or
+//! by queueing for it ahead of all waiters. A *try* is a request that ends if the lock is taken.
 
 use std::time::Duration;
 
@@ -29,17 +34,21 @@ impl Request {
     pub(crate) fn poll_timeout(&self, cx: Cx<'_>) -> Option<Time> {
         match &self.phase {
             Phase::Waiting { granted_at, .. } => {
+                // A waiter steps out of the queue if its caller leaves the turn unused, or if no
+                // quorum replies. A request for permits may also have to count the holders again.
                 let unpolled_at = granted_at.map(|time| time.plus(cx.timing.waiter_ttl(self.ttl)));
                 let timers = [unpolled_at, self.next_scan_round(cx), self.cut_off_at(cx)];
                 timers.into_iter().flatten().min()
             }
             Phase::Held(lease) => Some(self.lease_end(lease, cx.now)),
             Phase::Aside(_) => None,
+            // Even if no release gets through, the request is finished once its keys expire.
             Phase::Ended { .. } => self.remains_until().filter(|until| *until > cx.now),
         }
     }
 
-    /// What the next command to a node is for.
+    /// What the next command to a node is for. Under load, the driver uses this to send first the
+    /// renewals and keep-alives whose lease or place would end soonest.
     pub(crate) fn purpose(&self, node: NodeIndex, cx: Cx<'_>) -> Purpose {
         match self.phase {
             Phase::Held(_) => Purpose::Renewal(self.valid_until(cx.now).unwrap_or(AT_ONCE)),
@@ -58,11 +67,14 @@ impl Request {
         let call = self.votes[node].call();
         let mut earliest = call.free_from()?;
         cx.nodes.session(node).ok()?;
+        // After a failover, a request without a ticket lets the old waiters restore their places
+        // first. Otherwise it could get ahead of them.
         if self.is_newcomer(node, cx.now) {
             earliest = earliest.max(cx.nodes.tickets_from(node));
         }
 
-        // A prompt or a failure changes when a command is sent, but not whether one is needed.
+        // A prompt, which asks for a command at once, or a failure changes when a command is sent,
+        // but not whether one is needed.
         let routine = self.routine_due(node, cx)?;
         if call.is_prompted() {
             return Some(earliest);
@@ -96,7 +108,8 @@ impl Request {
         call.failure()?;
         let last = call.last()?;
 
-        // A failure delays a repeat, but not the switch to a release or back from one.
+        // Only a repeat of the failed command is delayed. A first release, or the first command
+        // after a release, goes at its usual time.
         let was_release = last.op == Op::Release;
         let is_release = self.op(node) == Op::Release;
         if was_release != is_release {
@@ -112,7 +125,9 @@ impl Request {
         Some(last.at.plus(delay))
     }
 
-    /// When a waiter sends its next command to a node; `None` if it avoids the node.
+    /// When a waiter sends its next command to a node: as soon as it has something to tell or to
+    /// find out, and at the latest for the next keep-alive. `None` if the node's clock is so far
+    /// ahead that it would inflate the fencing tokens (R8).
     fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         if cx.nodes.clock_error(node).is_some() {
             return None;
@@ -124,7 +139,9 @@ impl Request {
 
         let query_at = match *vote.standing() {
             Standing::Waiting { ticket, ahead, .. } => {
-                // The node must store the agreed ticket, and a refused try needs a place after all.
+                // The place must be stored under the ticket that the request has chosen, or the
+                // nodes would order the waiters differently. A try that was refused without a place
+                // needs one.
                 let is_recorded = self
                     .ticket
                     .is_none_or(|own| own == ticket && ahead.is_some());
@@ -135,7 +152,8 @@ impl Request {
                 }
             }
             Standing::Voted { counter, since, .. } => {
-                // A counter that is behind must learn the ticket or the token (R9).
+                // The request gets the lock only once a quorum's counters have reached its token,
+                // so one that is behind is raised at once (R9).
                 let is_behind = counter < self.floor(cx.now);
                 if is_behind {
                     AT_ONCE
@@ -151,7 +169,8 @@ impl Request {
             .keep_alive(self.shorter_waiter_ttl(last, node, cx));
         let mut due = query_at.min(coalesce(last.at, interval));
 
-        // After an outage, the waiter needs a reply to a command that is sent from then on (F2).
+        // After an outage, the waiter may take the lock only by a command sent at `resumes_at` or
+        // later, when earlier waiters have had time to return (F2).
         if let Some(resumes_at) = self.progress.resumes_at()
             && last.at < resumes_at
         {
@@ -171,7 +190,8 @@ impl Request {
         let interval = self.poll_interval(last, cx);
         let is_first = self.progress.position() == Some(0);
         let poll_at = if let Some(voted_at) = self.first_vote() {
-            // Let the other nodes' pushes arrive, because a new command would make them stale (R3).
+            // Another node has voted already, so this node's push is probably on its way. A push
+            // counts only for the latest command, and a new one would void it (R3).
             voted_at.max(last.at).plus(interval)
         } else if is_first || self.is_followed || !cx.nodes.pushes() {
             coalesce(last.at, interval)
@@ -190,8 +210,9 @@ impl Request {
             return counts_at;
         }
 
-        // The other votes may have gone to an earlier waiter, and this node's reply would show
-        // that (L3).
+        // The request lacks a quorum, perhaps because the other votes have gone to an earlier
+        // waiter. Only this node's reply can tell the request to give its vote back. Without
+        // polling, both would wait for each other (L3).
         let backoff_end = doubling(voted_at, last.at);
         let poll_at = voted_at.max(last.at).plus(self.poll_interval(last, cx));
         backoff_end.min(poll_at).min(counts_at)
@@ -212,12 +233,14 @@ impl Request {
         let vote = &self.votes[node];
         let call = vote.call();
 
+        // The lease is about to run out on purpose, so no vote is worth asking for.
         let wanted_ttl = lease.wanted_ttl(cx);
         if wanted_ttl < LEAST_INTERVAL {
             return None;
         }
 
-        // A node that has denied the vote gets no repair until the others have settled the doubt.
+        // A vote was deleted, so the whole lease may be gone, and a repair would hide that. A node
+        // without the vote is left alone until a quorum has confirmed the lease.
         if let Some(round) = lease.doubted_round
             && vote.is_denied()
             && call.replied_round() >= round
@@ -261,8 +284,8 @@ impl Request {
             return Time::NEVER;
         };
 
-        // Behind the front, only each client's foremost waiter does this, in case all those ahead
-        // of it are dead (R13).
+        // Far back in the queue, only each client's earliest waiter does this, in case all those
+        // ahead of it are dead. If every waiter did, a long queue would flood the node (R13).
         let is_far = ahead.is_some_and(|ahead| ahead >= FRONT);
         if is_far && !self.is_foremost {
             return Time::NEVER;

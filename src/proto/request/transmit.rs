@@ -1,4 +1,8 @@
 //! Which command a request sends to a node.
+//!
+//! A command gets the node's *vote*, which is the lock's key, or else a *place* in its queue. When
+//! the key is freed, the node *hands off* the vote to the first place. A node that has just
+//! restarted or failed over is in its *grace*, and its new votes do not count yet.
 
 use std::time::Duration;
 
@@ -36,7 +40,8 @@ struct Deadlines {
 }
 
 impl Durations {
-    /// The deadlines of a command that is sent at `now`.
+    /// The deadlines of a command that is sent at `now`. If no reply comes, they tell the request
+    /// when it may send the next command, and how long it must keep trying to release.
     fn deadlines(self, op: Op, now: Time, timing: &Timing) -> Deadlines {
         let runs_until = now.plus(timing.by_a_slow_clock(self.timeout));
 
@@ -86,7 +91,8 @@ impl Request {
         Some(command)
     }
 
-    /// Records that `command` is on its way to a node.
+    /// Records that `command` is on its way to a node, with the state of that node now. Whether the
+    /// reply counts depends on the state when the command was sent, not when the reply arrives.
     fn record_send(
         &mut self,
         node: NodeIndex,
@@ -102,7 +108,8 @@ impl Request {
             lease.keep_for(command.ttl, cx.now);
         }
 
-        // A caller may be waiting for the release, which gets an attempt of its own.
+        // The failure of an earlier command must not be reported to a caller as that of the
+        // release.
         let is_first_release = self.ended().is_some() && !self.votes[node].is_releasing();
         if is_first_release {
             self.votes[node].call_mut().forget_failure();
@@ -125,7 +132,8 @@ impl Request {
         self.votes[node].send(sent, deadlines.remains_until);
     }
 
-    /// What the next command to a node does.
+    /// What the next command to a node does. A waiter asks for the vote, or gives it back if an
+    /// earlier waiter needs it. A holder prolongs its vote, or takes it again if it is missing.
     pub(super) fn op(&self, node: NodeIndex) -> Op {
         let standing = self.votes[node].standing();
         match &self.phase {
@@ -135,7 +143,8 @@ impl Request {
                 _ => Op::Enqueue,
             },
             Phase::Held(lease) => {
-                // While the lease is in doubt, a repair could hide that it is lost (R7).
+                // After a vote was deleted, the holder only confirms until a quorum has shown that
+                // the lease still exists. Taking the keys again could hide that it was lost (R7).
                 let has_vote = matches!(standing, Standing::Voted { .. });
                 if has_vote || lease.doubted_round.is_some() {
                     Op::Confirm
@@ -150,6 +159,7 @@ impl Request {
     /// The durations for the next command to a node.
     fn durations(&self, node: NodeIndex, cx: Cx<'_>) -> Durations {
         let ttl = match &self.phase {
+            // A waiter's vote lasts one lease period, like a vote from a handoff.
             Phase::Waiting { .. } => self.id.period(),
             Phase::Held(lease) => lease.wanted_ttl(cx),
             // A release leaves the vote in place for the rest of a `min_hold`.
@@ -179,7 +189,11 @@ impl Request {
         }
     }
 
-    /// The hint for a command. It is reused for a while, so that all nodes get the same one (R8).
+    /// The *hint* for a command: a value just above the nodes' clocks, to which each node raises
+    /// its counter (R8).
+    ///
+    /// The hint is reused for a while, so that all nodes get the same one. Their counters then
+    /// usually agree on the fencing token, which saves a round trip.
     fn current_hint(&mut self, cx: Cx<'_>) -> u64 {
         if let Some(hint) = self.hint
             && cx.now.since(hint.taken_at) < HINT_LIFE
@@ -195,7 +209,7 @@ impl Request {
         value
     }
 
-    /// The expiry for a place on a node that lasts for `waiter_ttl` from now.
+    /// The time on the node's clock at which the request's place expires, `waiter_ttl` from now.
     fn next_expiry(
         &mut self,
         node: NodeIndex,
@@ -206,13 +220,15 @@ impl Request {
         // There is no drift allowance here. After an idle time, it could use up a short place
         // before the command arrives (F2).
         let end = session.clock.time_at(cx.now.plus(waiter_ttl), 0.0);
+        // Only a place far from the front of the queue gets a longer ttl than usual (R13).
         let is_far = waiter_ttl > cx.timing.waiter_ttl(self.ttl);
         self.votes[node]
             .call_mut()
             .next_expiry(end, session.pushes, is_far)
     }
 
-    /// If the request wants the node's list for a scan, when the present round began.
+    /// If a request for permits wants the node's list of holders, when it began to ask for these
+    /// lists. The node sends no list if a vote has expired there since then (S8).
     fn scan_start(&self, node: NodeIndex, session: &SessionInfo, cx: Cx<'_>) -> Option<ServerTime> {
         let began_at = self.scan()?.round_began_at();
 

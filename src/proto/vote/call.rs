@@ -146,11 +146,13 @@ impl Call {
         self.pace = Time::ORIGIN;
     }
 
-    /// The expiry to send for a place that should last until `end`.
+    /// The expiry to send for a place in the node's queue that should last until `end`. Its two
+    /// lowest bits tell the node whether the client `listens` for pushes, and whether the place
+    /// `is_far` from the front.
     ///
-    /// A push grants the vote by repeating an expiry, so an expiry near the front is never used
-    /// twice (R3). No push repeats a far expiry, so the waiter ttl can shrink as the waiter moves
-    /// up.
+    /// When the waiter's turn comes, the node's push repeats the expiry, which must identify one
+    /// command. So an expiry near the front is never used twice (R3). A far place gets no such
+    /// push, so its expiry need not rise, and can shrink as the waiter moves up.
     pub(crate) fn next_expiry(
         &mut self,
         end: ServerTime,
@@ -201,6 +203,8 @@ impl Call {
 
     /// Closes the call because it has failed.
     pub(super) fn on_error(&mut self, error: Cause) {
+        // Without a clear refusal, the command may still run, and the next one must wait for its
+        // deadline. Otherwise the two could run out of order (R1).
         let is_answered = error.has_not_run() || error == Cause::NotALock;
         self.state = if is_answered {
             State::Closed

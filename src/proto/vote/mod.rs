@@ -1,6 +1,10 @@
 //! The state of one request on one node: what the node stores, and whether its vote counts (R6).
 //!
-//! [`Standing`] is what the node stores for the request, and decides give-backs and repairs.
+//! A node's *vote* is the lock's key on that node, and a *place* is an entry in its queue. A server
+//! that has just restarted or taken over is in its *grace*: it may have forgotten a holder, so its
+//! new votes do not count until all the old ones have expired.
+//!
+//! [`Standing`] is what the node stores for the request, and decides which command comes next.
 //! [`Validity`] is how long the client counts the vote, and decides quorums. The two can differ: a
 //! node in its grace can have a vote that is not valid, and can have forgotten one that still is.
 //!
@@ -210,6 +214,9 @@ impl Vote {
 
     /// Whether the server of the session `session_id` has everything that the request had on this
     /// node: its place, and its vote for as long as that is valid, up to `limit` (R14).
+    ///
+    /// After a failover, the new primary must grant no locks until this holds. Otherwise it could
+    /// give away a vote that the request still counts.
     pub(crate) fn is_restored(&self, session_id: u64, limit: Time, now: Time) -> bool {
         // A request that has sent nothing has nothing to restore.
         let Some(backing) = self.backing else {
@@ -263,11 +270,14 @@ impl Vote {
         self.remains_until = self.remains_until.max(self.remains_until_unless_released);
     }
 
-    /// Records a command. Any vote or place that it creates ends by `remains_until`.
+    /// Records a command before it is sent. Any vote or place that it creates ends by
+    /// `remains_until`, so the request owes the node a release until then, even if no reply comes.
     pub(crate) fn send(&mut self, sent: Sent, remains_until: Option<Time>) {
         let has_sent_release = self.is_releasing() || self.is_released();
         if sent.op == Op::Release {
-            // If this is a repeat, the first release may already have removed everything.
+            // A release that finds nothing shows that the lease was lost, unless it is a repeat or
+            // the key may be gone for a harmless reason. The vote stops counting now, because the
+            // node may give it to the next waiter before the reply arrives (R1).
             let must_find = !has_sent_release && !self.may_be_gone_for(&sent);
             self.standing = Standing::Releasing { must_find };
             self.validity = None;
@@ -295,7 +305,8 @@ impl Vote {
 
     // ---- The node's answers
 
-    /// Ends the open call with its reply.
+    /// Ends the open call with its reply, and updates what the node stores and how long its vote
+    /// counts.
     pub(crate) fn on_reply(&mut self, reply: &Reply, now: Time, timing: &Timing) {
         let Some(&last) = self.call.last() else {
             return;
@@ -308,7 +319,8 @@ impl Vote {
                 self.on_voted(&last, *counter, last.ttl, now, timing);
                 return;
             }
-            // The node sent the push after this reply, but the push overtook it.
+            // The node has since handed the vote to this request, and its Pub/Sub message has
+            // overtaken this reply. The outdated reply must not take the vote away again.
             Reply::Waiting { .. } if was_pushed => {
                 self.known_as_of = last.at;
                 return;
@@ -341,6 +353,8 @@ impl Vote {
         if let Some(validity) = &mut self.validity {
             validity.until = validity.until.min(last.grace_end);
         }
+        // This session's server now knows the request, but has no vote for it. After a failover, a
+        // waiter then counts as restored, whereas a request with a valid vote does not.
         if self.is_denied() {
             self.backing = Some(Backing {
                 session_id: last.session_id,
@@ -349,7 +363,8 @@ impl Vote {
         }
     }
 
-    /// Records that the open call has failed.
+    /// Records that the open call has failed. The command may have run all the same, so the request
+    /// still owes the node a release, except in the two cases below.
     pub(crate) fn on_error(&mut self, error: Cause) {
         if let Some(last) = self.call.last() {
             // A command that was refused has left nothing to release.
@@ -368,8 +383,12 @@ impl Vote {
         self.call.on_error(error);
     }
 
-    /// Handles a push that came over the session `session_id`. A vote from a handoff lasts for
-    /// `period` (R3).
+    /// Handles a push, the Pub/Sub message by which a node hands its vote to a waiter for `period`.
+    /// The push came over the session `session_id` (R3).
+    ///
+    /// A vote's validity runs from when its command was sent, and a push has no such time. So it
+    /// repeats the expiry that a command gave to the place, and counts as the reply to that
+    /// command.
     pub(crate) fn on_push(
         &mut self,
         push: Push,
@@ -421,7 +440,8 @@ impl Vote {
         };
         self.known_as_of = last.at;
 
-        // The node may have run the command as soon as it was sent.
+        // The key's ttl may have begun as soon as the command was sent. Counting from the reply
+        // could let the validity outlast the key.
         let until = last.at.plus(timing.validity(ttl));
         let backing = Backing {
             session_id: last.session_id,
@@ -432,11 +452,13 @@ impl Vote {
         self.count(last, counter, until, now);
     }
 
-    /// Makes a vote that `last` has got valid until `until`, if the server may be trusted with it.
+    /// Counts the vote that the command `last` has got towards a quorum until `until`, unless a
+    /// recent restart or failover makes that unsafe.
     fn count(&mut self, last: &Sent, counter: u64, until: Time, now: Time) {
         self.validity = self.validity(now);
         self.has_counted = match self.validity {
-            // Prolonging a valid vote needs a server that was allowed to renew it (R14).
+            // Right after a failover, the old primary's replies may still count for other clients.
+            // The new one may prolong a valid vote only once that is over (R14).
             Some(_) => last.can_renew,
             // A server in its grace may have forgotten another holder (R6).
             None => last.at >= last.grace_end,

@@ -274,7 +274,7 @@ fn limit(is_try: bool) -> Limit {
     Limit {
         wait,
         since: Time::ORIGIN,
-        is_attempt: is_try,
+        is_no_wait: is_try,
         was_blocked: false,
     }
 }
