@@ -133,7 +133,8 @@ impl Entry {
     }
 
     /// Prolongs the lease's votes to `min_hold`, and waits until a quorum of the nodes and their
-    /// replicas have that (R15).
+    /// replicas have that. Otherwise a failover could free the lock early, and a scheduled job
+    /// would run twice (R15).
     pub(crate) async fn store_hold(self: Arc<Self>, min_hold: Duration) -> Result<(), Error> {
         // After a failover, the new primary may lack the hold, so it is stored again.
         loop {
@@ -147,8 +148,9 @@ impl Entry {
         }
     }
 
-    /// Waits until the replicas of a quorum have what those nodes confirmed in `round`. Returns
-    /// false if too many sessions have ended.
+    /// Waits until the replicas of a quorum of the nodes have the lease, as those nodes confirmed
+    /// it in `round`. Returns false if too many of those connections have ended, because their
+    /// servers may have been replaced.
     async fn replicate(&self, round: u32) -> bool {
         let table = self.table();
 
@@ -220,7 +222,8 @@ impl Watch {
         self.update(|request, _| request.set_auto_extend(false));
     }
 
-    /// Until when the lease is valid, or why it has ended.
+    /// Until when the lease is valid, or why it has ended. A lease whose time is up ends here, so
+    /// the answer is right even if the driver has not run.
     pub(crate) fn valid_until(&self) -> Result<Time, LeaseLost> {
         let until = self.update(|request, cx| Some(cx.now.plus(request.validity(cx.now)?)));
         if let Some(until) = until.flatten() {

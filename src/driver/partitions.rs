@@ -45,6 +45,8 @@ impl Client {
         self.partitions.iter().map(|driver| &*driver.table)
     }
 
+    /// The health of the nodes of all partitions, and whether the client has been shut down or has
+    /// lost a background task.
     pub(crate) fn health(&self) -> Health {
         let closed = if self.table.is_shut_down() {
             Some(ErrorKind::ShutDown)
@@ -61,8 +63,9 @@ impl Client {
         }
     }
 
-    /// Ends the waiting requests and refuses new ones, except those of running work. Then waits
-    /// until every request is released. If `limit` passes first, stops renewing the leases.
+    /// Ends the waiting requests and refuses new ones, except those of work that runs under a lease
+    /// and may need another lock to finish. Then waits until every request is released. If `limit`
+    /// passes first, leaves the remaining leases to expire, and returns their names.
     pub(crate) async fn shut_down(&self, limit: Duration) -> Result<(), StillHeld> {
         let clock = self.table.clock;
         let limit = clock.now().plus(limit);
@@ -80,13 +83,14 @@ impl Client {
         let unreleased: BTreeSet<String> = self.tables().flat_map(Table::unreleased).collect();
         self.restrict(Admits::None);
 
-        // Votes left on a minority of the nodes block nobody, but would make the next lease start
-        // on a bare quorum.
+        // Give the slower nodes a moment to confirm the releases too. Keys left there block nobody,
+        // but the next holder would lack those votes, and one more fault could end its lease.
         let linger_until = clock.now().plus(self.table.settings.timing.linger());
         self.on_all(|table| table.finish(linger_until.min(limit)))
             .await;
 
-        // The next failover need not wait for a client that has left.
+        // A new primary waits for all registered clients before it grants locks. Unregister, so
+        // that the next failover does not wait for this client in vain.
         tokio::select! {
             biased;
             _ = self.on_all(Table::leave) => {}

@@ -50,7 +50,8 @@ impl NodeSnapshot {
     }
 }
 
-/// A snapshot of each node.
+/// A snapshot of each node, for [`diff`] to compare. It leaves out the readings of the clocks,
+/// which change with every reply.
 pub(super) fn snapshot(nodes: &Nodes) -> PerNode<NodeSnapshot> {
     let snapshot_of = |node| {
         let session = nodes.session(node);
@@ -88,7 +89,9 @@ pub(super) fn diff(before: &[NodeSnapshot], nodes: &Nodes, now: Time) -> Option<
         }
     }
 
-    // A connection that is back at the first attempt was no outage.
+    // In an outage the nodes may drop waiters, who then need time to return before a later one
+    // takes the lock (F2). It was one only if the client had lost its quorum, and a connection did
+    // not come back at the first attempt.
     let had_lost_quorum = kept_connections < nodes.quorum().size();
     let returned = changes
         .reconnected
@@ -101,8 +104,8 @@ pub(super) fn diff(before: &[NodeSnapshot], nodes: &Nodes, now: Time) -> Option<
 }
 
 /// Whether a node's new connection follows an earlier one, and leads to a server on which waiters
-/// may queue at once. A failover restores the order by itself, because the term stays closed until
-/// the waiters are back.
+/// may queue at once. After a failover they may not: the new primary itself waits for the old
+/// waiters, which restores their order.
 fn has_returned(node: NodeIndex, nodes: &Nodes, now: Time) -> bool {
     let is_reconnect = nodes
         .session(node)

@@ -64,6 +64,7 @@ pub(super) struct Effects {
 }
 
 impl Effects {
+    /// Whether there is nobody to wake and nothing to report.
     pub(super) fn is_empty(&self) -> bool {
         let Self {
             signals,
@@ -120,6 +121,8 @@ impl Row {
         }
     }
 
+    /// Updates two metrics: how many requests wait in a queue, and how many leases have no vote to
+    /// spare. The gauges count up and down, so only a change is reported.
     fn report_to_gauges(&mut self, gauges: &mut Gauges, cx: Cx<'_>) {
         let kind = self.request.id().kind();
 

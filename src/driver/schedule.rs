@@ -92,7 +92,9 @@ impl Schedule {
                 None => {}
             }
 
-            // Later requests for the name wait behind such a release, so it must never be left over.
+            // A release that has to wait for an open call holds back the client's later requests
+            // for the name, so that they cannot overtake it. A request that leaves the table must
+            // lift that hold, or they would wait for ever.
             let release_waits = !is_leaving && request.release_waits(node);
             if queued.release_waits != release_waits {
                 queued.release_waits = release_waits;

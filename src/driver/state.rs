@@ -4,6 +4,12 @@
 //! change, so no caller can forget to. A request enters the table before its first round, and stays
 //! until its owner is gone and it has nothing left on any node. A shutdown therefore only has to
 //! watch the table.
+//!
+//! A node's *vote* is the lock's key on that node, and a *place* is an entry in its queue. A *term*
+//! is the time for which one server is the primary of a replicated node, and its clients are
+//! registered as *members*. After a failover, the new term stays closed, and grants no locks, until
+//! each member has restored its votes and places there and has *checked in* to say so. A timeout
+//! opens it otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -114,6 +120,7 @@ impl Surroundings {
 }
 
 impl State {
+    /// An empty table. Clocks that are already known to be ahead are logged at the first unlock.
     pub(super) fn new(nodes: Nodes, settings: Arc<Settings>) -> Self {
         let node_count = nodes.indices().len();
         let effects = Effects {
@@ -202,6 +209,7 @@ impl State {
         let signal = row.signal.clone();
         self.rows.insert(key, Box::new(row));
 
+        // An empty change is enough to get the request scheduled.
         self.change(key, |_, _| ());
         (key, signal)
     }
@@ -268,6 +276,8 @@ impl State {
             self.effects.wakes_client = true;
         }
 
+        // Of the client's waiters in one queue, the earliest also watches for the holder's expiry.
+        // Which one that is may change whenever a request enters or leaves (R13).
         match (was_in_queue, row.is_in_queue()) {
             (false, true) => {
                 let resource = row.request.resource().clone();
@@ -319,7 +329,8 @@ impl State {
         }
     }
 
-    /// Removes an ended request, and keeps what must outlive it.
+    /// Removes an ended request. Keeps what a failover would need: its releases, which a new
+    /// primary may lack, and the end of any votes that it has left to expire.
     pub(super) fn remove(&mut self, key: Key) {
         let Some(mut row) = self.rows.remove(&key) else {
             return;
@@ -341,6 +352,7 @@ impl State {
         }
         self.abandoned_until = self.abandoned_until.max(row.request.counts_until(now));
 
+        // The driver ends once the last request of a dropped client is gone.
         if self.is_unused() {
             self.effects.wakes_driver = true;
         }
@@ -361,7 +373,7 @@ impl State {
         self.asleep_until = None;
     }
 
-    /// Gives a push to its request.
+    /// Gives a push, by which a node announces a waiter's turn, to its request.
     pub(super) fn deliver_push(&mut self, pushed: Pushed) {
         let Pushed {
             node,
@@ -369,7 +381,8 @@ impl State {
             push,
         } = pushed;
 
-        // After a check-in, nothing from the old primary may count (R14).
+        // A push from an earlier connection may come from a primary that has been replaced.
+        // Counting its vote could give the lock two holders, since the new primary lacks it (R14).
         let session = self.nodes().session(node);
         if !session.is_ok_and(|session| session.id == session_id) {
             return;
@@ -397,7 +410,8 @@ impl State {
             .queues_mut(index)
             .on_answered(batch.lane, batch.keys.len());
 
-        // A release that the previous primary has confirmed must be repeated (R16).
+        // If a failover has happened since the batch was sent, the new primary may lack the
+        // releases that these replies confirm. The requests must then send them again (R16).
         let is_of_earlier_term = self.releases[index].is_of_earlier_term(batch.session_id);
         for (&key, reply) in batch.keys.iter().zip(replies) {
             if let Ok(Reply::Voted { counter, .. }) = reply {
@@ -411,6 +425,7 @@ impl State {
             });
         }
 
+        // Releases are kept until the replicas have them, and the room for that is limited.
         if self.releases[index].has_backlog() {
             node.hurry_replicas();
         }
@@ -439,10 +454,11 @@ impl State {
         true
     }
 
-    /// Builds what is to be sent to each of the `nodes` now, and tells them how far the client has
-    /// got with a failover.
+    /// Builds what is to be sent to each of the `nodes` now. This runs in every turn of the driver,
+    /// so it also checks whether the client can check in after a failover, or leave for a shutdown.
     pub(super) fn collect(&mut self, nodes: &[Node], batches: &mut Vec<Batch>) {
-        // Replies have brought readings of the clocks.
+        // Replies have brought readings of the clocks, which may change the nodes that waiters
+        // avoid.
         if self.have_clocks_changed() {
             self.update_nodes(BTreeMap::new());
         }
@@ -452,6 +468,7 @@ impl State {
                 self.collect_lane(index, lane, batches);
             }
 
+            // A new primary grants no locks until its clients have restored their votes and places.
             let is_term_closed = self.now() < self.nodes().grace_end(index);
             if is_term_closed && self.nodes().has_failed_over(index) {
                 node.check_in(|session_id| self.reclaimed(index, session_id));
@@ -486,7 +503,8 @@ impl State {
         }
     }
 
-    /// Adds a command to the last of the `batches` if it fits there, or else to a new one.
+    /// Adds a command to the last of the `batches` if it fits there, or else to a new one. A batch
+    /// is one script call with one deadline, so only commands with the same timeout can share it.
     fn add_to_batch(
         &mut self,
         node: NodeIndex,
@@ -530,14 +548,16 @@ impl State {
 
     // ---- Connections and terms
 
-    /// Applies what the supervisors of the `nodes` have reported, if anything.
+    /// Applies what the tasks that keep the `nodes` connected have reported, if anything: new and
+    /// lost connections, readings of the clocks, and failovers.
     pub(super) fn apply_reports(&mut self, inbox: &Inbox, nodes: &[Node]) {
         let Some(reports) = inbox.take_reports() else {
             return;
         };
         let reporters: PerNode<NodeIndex> = reports.keys().copied().collect();
 
-        // Most reports bring nothing but a reading of a clock.
+        // Most reports bring nothing but a reading of a clock, which is not worth a visit to every
+        // request.
         let mut has_news = false;
         for (&index, status) in &reports {
             self.surroundings.nodes.read_clock(index, status);
@@ -605,14 +625,17 @@ impl State {
             .or_else(|| node.refusal())
     }
 
-    /// Repeats the releases if a node has a new term, and otherwise forgets those that its replicas
-    /// have (R16).
+    /// After a failover, sends the node's recent releases again: the new primary may have missed
+    /// them, and would keep those locks taken until they expired. Without a failover, forgets the
+    /// releases that the replicas have by now (R16).
     fn follow_term(&mut self, index: NodeIndex, term: TermInfo) {
         let now = self.now();
         let Some(releases) = self.releases[index].follow(term, now) else {
             return;
         };
 
+        // Requests in the table repeat their own releases. Each of the others comes back as an
+        // ended request without an owner.
         self.update_all(|request, _| request.handle_new_term(index));
         for release in releases {
             let request = release.repeat(index, self.cx());
@@ -659,6 +682,8 @@ impl State {
 
         for key in refused {
             self.update(key, |request, cx| {
+                // `withdraw` spares a lease that has a guard. In the last stage that lease ends
+                // too, but is not released, because its work may still be running.
                 request.withdraw(End::ShutDown, cx);
                 if admits == Admits::None {
                     request.let_expire(LeaseLost::ShutDown, cx);
@@ -692,8 +717,12 @@ impl State {
         self.effects.wakes_client = true;
     }
 
-    /// Begins to leave the terms of the `nodes`, and returns the highest counter of each. Returns
-    /// `None` if the client must stay a member, because one of its votes is still valid.
+    /// Begins to unregister the client from the replicated `nodes`, so that no failover waits for
+    /// it. Returns the highest counter of each node, above which a new primary must continue the
+    /// tokens.
+    ///
+    /// Returns `None` if one of the client's votes is still valid. A new primary that did not wait
+    /// for the client could then give that lock away.
     pub(super) fn begin_leaving(&mut self, nodes: &[Node]) -> Option<Vec<u64>> {
         let counts_votes = |request: &Request| request.counts_until(self.now()).is_some();
         if self.has_abandoned_votes() || self.requests().any(counts_votes) {
@@ -707,7 +736,9 @@ impl State {
         Some(self.counters.clone())
     }
 
-    /// Lets the client leave a node's term, once the primary has confirmed all releases (R16).
+    /// Lets the client unregister from a node once the primary has confirmed all its releases,
+    /// including those repeated after a failover. If the client left sooner, those locks could stay
+    /// taken until they expired (R16).
     fn allow_leaving(&mut self, index: NodeIndex, node: &Node) {
         let Some((session_id, term)) = node.term() else {
             return;

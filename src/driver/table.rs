@@ -103,6 +103,8 @@ impl Table {
         })
     }
 
+    /// Wakes the tasks, and emits the logs and metrics, that a change of the state has called for.
+    /// The table must be unlocked, because all of these may run user code.
     fn carry_out(&self, effects: Effects, now: Time) {
         if effects.wakes_driver {
             self.inbox.notify.notify_one();
@@ -133,7 +135,8 @@ impl Table {
 
     // ---- For the owners of requests
 
-    /// Inserts a request; `None` if the client is shut down.
+    /// Inserts a request; `None` if a shutdown refuses it. `is_nested` says that the request comes
+    /// from work under a lease, which a shutdown still serves so that the work can finish.
     pub(super) fn add(
         &self,
         is_nested: bool,
@@ -255,7 +258,8 @@ impl Table {
         }
     }
 
-    /// Records that the driver has stopped, and wakes all waiting callers.
+    /// Records that the driver has stopped, and wakes all waiting callers so that they fail instead
+    /// of hanging. Logs the `cause` only if the client was still in use.
     pub(super) fn stop(&self, cause: &'static str) {
         let is_first_stop = self.stopped.set(cause).is_ok();
         if !is_first_stop {
@@ -278,6 +282,7 @@ impl Table {
         self.with_fresh_state(|state| state.nodes().clone())
     }
 
+    /// The health of each node as of now, for the public `health` call.
     pub(crate) fn health(&self) -> Vec<NodeHealth> {
         self.with_fresh_state(|state| {
             let mut health = Vec::new();
@@ -299,7 +304,8 @@ impl Table {
         self.health().iter().any(|node| node.problem.is_some())
     }
 
-    /// Fails while locks are paused. A vote on the nodes may then be one that does not count yet.
+    /// Fails with each node's reason while a restart or a failover has paused all locks. A key on
+    /// the nodes may then be a vote that does not count yet, so it does not show who holds a lock.
     pub(crate) fn expect_votes(&self) -> Result<(), ErrorKind> {
         let known = self.known();
         let now = self.clock.now();
@@ -318,8 +324,9 @@ impl Table {
         Err(self.no_quorum(tally))
     }
 
-    /// Whether a quorum can vote, and would not mistake an earlier request of this client on `name`
-    /// for a rival.
+    /// Whether a failed `try_lock` on `name` is worth repeating now: a quorum can vote, and the
+    /// client's earlier requests for the name are released. The new try would otherwise find their
+    /// keys, and report the lock as taken.
     pub(crate) fn can_try(&self, name: &str) -> bool {
         self.with_state(|state| {
             let grace_end = state.nodes().quorum_grace_end();
@@ -497,7 +504,8 @@ impl Table {
         wait(&self.changed, self.clock, || self.with_state(&mut poll)).await;
     }
 
-    /// Leaves the nodes' terms, unless a vote is still valid. No request may follow.
+    /// Unregisters the client from its replicated nodes, so that no failover waits for it. Does
+    /// nothing while a vote is still valid. No request may follow.
     pub(super) async fn leave(&self) {
         let Some(counters) = self.with_state(|state| state.begin_leaving(&self.nodes)) else {
             return;
@@ -511,8 +519,9 @@ impl Table {
     }
 }
 
-/// Calls `poll` until it is ready. The timer is the caller's own, so this works without the
-/// driver (S3).
+/// Calls `poll` until it is ready: again after each notification, or at the time that it returns.
+/// The timer is the caller's own, so a holder learns of its lease's end even if the driver is
+/// blocked (S3).
 pub(super) async fn wait<T>(
     changed: &Notify,
     clock: Clock,

@@ -167,7 +167,7 @@ fn deliver_completed(table: &Table, calls: &mut Calls) {
     }
 }
 
-/// Gives the requests of a call their replies.
+/// Gives the requests of a call their replies, or the call's failure, and logs the first failure.
 fn deliver(table: &Table, call: Completed, calls: &Calls) {
     if let Some(cause) = call.first_failure() {
         let node = &table.nodes[call.batch.node];
@@ -188,7 +188,8 @@ fn deliver(table: &Table, call: Completed, calls: &Calls) {
     }
 }
 
-/// The call that carries a batch to its node.
+/// The script call that carries a batch to its node. It yields the batch along with the outcome, so
+/// that the replies can be matched to their requests.
 fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Completed> {
     let invocation = Invocation::batch(
         &batch.commands,
@@ -203,7 +204,7 @@ fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Completed> {
         outcome: answers.map(|answers| codec::replies(&answers)),
     };
 
-    // If Tokio's cooperative budget ran out between two calls, a new request could overtake a
-    // release.
+    // Calls are sent in the order of their first polls. If Tokio's cooperative budget put one off,
+    // a new request could overtake the release before it, and find the lock still taken.
     unconstrained(call).map(complete).boxed()
 }
