@@ -1,5 +1,8 @@
 //! What a client remembers of the servers that its nodes have led to. One server must not have two
 //! votes, and a server that replaces another must not vote at once (S5).
+//!
+//! A server that may lack the keys of held locks sits out a *grace*, in which its new votes do not
+//! count, until those locks have expired. A *run id* names one server process.
 
 use std::{
     collections::BTreeMap,
@@ -62,8 +65,10 @@ struct Former {
 
 impl Former {
     /// When the grace starts for the next server of the node, which has this `run_id` and
-    /// `incarnation`.
+    /// `incarnation`. That is the time from which it has seen all the node's commands; any lock
+    /// that was granted earlier may be missing there.
     fn start_of_next(&self, run_id: Option<&str>, incarnation: Incarnation, now: Time) -> Time {
+        // A reconnect to the same process starts no new grace.
         let is_same_server = self.run_id.as_deref() == run_id && !self.has_moved;
         if is_same_server {
             return incarnation.latest_start.max(self.up_since);
@@ -96,8 +101,8 @@ impl KnownServers {
         }
     }
 
-    /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's
-    /// name.
+    /// Claims the server `run_id` for node `index`. If another node has claimed it, fails with that
+    /// node's name, because one server would then have two votes in a quorum.
     pub(super) fn claim(
         &self,
         index: NodeIndex,
@@ -139,8 +144,9 @@ impl KnownServers {
         })
     }
 
-    /// Records the server of a session that ends at `ended`. It has received all the node's commands
-    /// since `up_since`.
+    /// Records the server of a session that ends at `ended`, so that the next session can tell a
+    /// reconnect from a replacement, which needs a grace. The server has received all the node's
+    /// commands since `up_since`.
     pub(super) fn remember_server(
         &self,
         index: NodeIndex,

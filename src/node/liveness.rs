@@ -98,7 +98,8 @@ impl Liveness {
             return;
         }
 
-        // A command for a short lease may time out in less than a round trip.
+        // A command for a short lease may time out in less than a round trip, which says nothing
+        // about the server.
         if waited < node_timeout / 2 {
             return;
         }

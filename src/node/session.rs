@@ -3,6 +3,9 @@
 //! A session ends for good at its first sign of trouble: the connection broke, a reply was
 //! malformed, or several calls in a row got no reply. The [supervisor](super::supervisor) then
 //! opens another session. Calls in flight run until their deadlines.
+//!
+//! A *push* is the Pub/Sub message by which a server tells a waiter that its turn has come. An
+//! *incarnation* is one server process, from its start to its end.
 
 use std::{
     sync::{Arc, Mutex},
@@ -81,8 +84,9 @@ impl Session {
         outcome.unwrap_or(Err(Cause::TimedOut))
     }
 
-    /// Opens a session, which has pushes if there is a `counts_push`. Returns `None` if the server
-    /// does not allow those pushes.
+    /// Connects and performs the handshake. With a `counts_push`, the session subscribes to pushes.
+    /// Returns `None` if the server does not allow that, so that the caller can connect without
+    /// them.
     async fn try_open(
         endpoint: &Endpoint,
         id: u64,
@@ -125,8 +129,10 @@ impl Session {
 
     // ---- Scripts
 
-    /// Runs a script. Requests and the term record use a [copy](PinnedScript) of their script that
-    /// only this server has, so that no other server can run them unnoticed (S9).
+    /// Runs a script. A proxy may switch to another server under an open connection, and that
+    /// server would lack the locks. The scripts for locks and failovers are therefore called by the
+    /// hash of a [copy](PinnedScript) that only this server has, and any other replies `NOSCRIPT`
+    /// (S9).
     pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, Cause> {
         let Some(pinned) = self.pinned(invocation.script) else {
             let reply = self.connection.invoke(invocation).await;
@@ -215,8 +221,9 @@ impl Session {
 
     // ---- Heartbeats
 
-    /// Sends a heartbeat, which reads the server's clock and finds out whether the server accepts
-    /// writes. Returns a `section` of `INFO`, if one is asked for.
+    /// Sends a heartbeat: `TIME`, because commands carry deadlines on the server's clock, and a
+    /// write that changes nothing, which shows whether the server accepts writes. Returns a
+    /// `section` of `INFO`, if one is asked for.
     pub(super) async fn heartbeat(&self, section: Option<&str>) -> Option<Value> {
         let mut commands = vec![cmd("TIME"), self.write.clone()];
         if let Some(section) = section {
@@ -258,8 +265,8 @@ impl Session {
             Err(error) => self.on_error(&error),
         };
 
-        // A supplied connection may time out sooner than `node_timeout`. No call can then wait for
-        // longer, so this counts as a full wait.
+        // A connection that the user has supplied may have a timeout shorter than `node_timeout`.
+        // That counts as a full wait, or a silent server would never end the session.
         if failure == Cause::TimedOut {
             let waited = self.node_timeout;
             self.liveness.wants_heartbeat.notify_one();
@@ -285,7 +292,8 @@ impl Session {
         let failure = error::failure(error);
         self.on_failure(&failure);
 
-        // The login has worked before. The next handshake shows whether it has gone for good.
+        // The login has worked before, so report an outage, which requests wait through, and not a
+        // wrong password, which would fail them. The next handshake shows which it is.
         if failure == Cause::WrongServer(WrongServer::NeedsAuthentication) {
             return failure.into_outage();
         }

@@ -3,6 +3,11 @@
 //!
 //! A call uses the current session and never waits for a connection. We avoid redis-rs's
 //! reconnecting manager, which keeps a hung connection forever and lets its commands run late.
+//!
+//! A *term* is the time for which one server is the primary of a replicated node. The client
+//! registers there as a *member*, and may take locks once it is *admitted*, which means that no
+//! failover could overlook it. After a failover, each member restores its locks on the new primary
+//! and then *checks in*. Locks resume early once all members have done so.
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
@@ -56,8 +61,10 @@ struct NodeState {
 }
 
 impl Node {
-    /// Connects to the node and stays connected. The first attempts of a client's nodes all count
-    /// as begun at `started` (R5). Needs a runtime.
+    /// Spawns the supervisor, which connects to the node and stays connected. Needs a runtime.
+    ///
+    /// The first attempts of a client's nodes all count as begun at `started`. The test for a new
+    /// deployment compares these times, and must not depend on which task ran first (R5).
     pub(crate) fn open(
         target: Target,
         context: Context,
@@ -151,8 +158,11 @@ impl Node {
         }
     }
 
-    /// Checks in with a new primary that awaits this client. `reclaimed` gets the session's id, and
-    /// returns the node's highest counter once that server has all the client's votes and places.
+    /// Checks in with a new primary that is waiting for this client, so that locks can resume.
+    ///
+    /// `reclaimed` gets the session's id. It returns `None` until that server has all the client's
+    /// votes and places, and then the node's highest counter, above which new fencing tokens must
+    /// lie.
     pub(crate) fn check_in(&self, reclaimed: impl FnOnce(u64) -> Option<u64>) {
         let state = self.state.borrow();
         let Ok(primary) = state.live() else {
@@ -210,9 +220,12 @@ impl Node {
         }
     }
 
-    /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when
-    /// it is first polled, and fails with [`Cause::TimedOut`] at `deadline`. It yields one reply for
-    /// each command. A dropped call sends nothing more, but commands that were sent may still run.
+    /// Runs a script over the session `session_id`, and over no other. A later session may lead to
+    /// a server that has restarted, whose reply the caller would wrongly trust (R6).
+    ///
+    /// The call is sent when it is first polled, and fails with [`Cause::TimedOut`] at `deadline`.
+    /// It yields one reply for each command. A dropped call sends nothing more, but commands that
+    /// were sent may still run.
     pub(crate) fn call(
         &self,
         session_id: u64,
@@ -286,7 +299,8 @@ struct EndedSession {
 }
 
 impl Supervisor {
-    /// Opens one session after another, until the client has left its term for good.
+    /// Opens one session after another, with a backoff in between. Returns only when the client has
+    /// shut down and its entry as a member is removed.
     async fn run(mut self) {
         let clock = self.context.clock;
         let mut log = NodeLog::new(self.name.clone());
@@ -383,8 +397,9 @@ impl Supervisor {
         let error = self.reason_for_being_down(error, outage);
         log.failed(&error, now);
 
-        // After so long an outage, the client would refuse to check in (`Objection::LongOutage`).
-        // A shutdown then has no reason to wait for this node.
+        // A shutdown waits for a member's node, so that the client can check in and leave. After so
+        // long an outage the client would refuse to check in (`Objection::LongOutage`), and that
+        // wait would be in vain.
         if outage > self.context.settings.timing.restart_grace {
             self.is_member.send_replace(false);
         }
@@ -436,13 +451,16 @@ impl Supervisor {
 
         let began = clock.now();
         let connected = log.connected(session, backoff.short_lived(), began);
+        // The server is recorded now and again at the end, because one that replaces it must wait
+        // out the leases that it may have granted until then.
         let up_since = primary.incarnation.latest_start;
         self.known
             .remember_server(index, session, up_since, Time::NEVER);
 
         self.is_member.send_replace(member.is_some());
         if member.is_some() {
-            // A member may use the node only once it is admitted (R14).
+            // The node counts as down until the member is admitted. A failover could otherwise
+            // overlook the locks that it takes (R14).
             self.publish_obstacle(primary.not_admitted());
         }
 
@@ -503,6 +521,8 @@ impl Supervisor {
         let clock = self.context.clock;
         let liveness = &primary.session.liveness;
 
+        // A server that has not answered the last heartbeat is probed faster, to notice a dead
+        // connection sooner.
         let is_silent = liveness.last() < last_sent;
         let least_interval = if is_silent { FAST_HEARTBEAT } else { HEARTBEAT };
         clock.sleep_until(last_sent.plus(least_interval)).await;
@@ -519,8 +539,9 @@ impl Supervisor {
         }
     }
 
-    /// The membership that remains after the session to `primary` has ended for this `cause`. If
-    /// the client wants to leave, this sends the command, which may fail.
+    /// The membership that remains after the session to `primary` has ended for this `cause`. It
+    /// usually survives, so that the client can check in after a failover. It ends if its entry has
+    /// expired, or if the client wants to leave and the server does not refuse that command.
     async fn membership_after(
         &self,
         cause: SessionEnd,

@@ -95,9 +95,9 @@ impl Endpoint {
         Some(meant == process?)
     }
 
-    /// What tells the primaries of a group apart. Sentinels may choose one server twice, with
-    /// another in between.
-    pub(super) fn identity(&self) -> Option<(&str, Option<u64>)> {
+    /// What tells the primaries of a group apart. The address is not enough, because sentinels may
+    /// choose one server twice, with another in between.
+    pub(super) fn address_and_epoch(&self) -> Option<(&str, Option<u64>)> {
         Some((self.address()?.server(), self.epoch()))
     }
 

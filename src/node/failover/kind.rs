@@ -2,6 +2,10 @@
 //!
 //! No server says that it has no predecessor. A client can only look for signs of a group, and must
 //! allow for a restart, which wipes all of them out.
+//!
+//! A server in a replicated group has *terms*: its clients register with it, so that a successor
+//! can wait for them. Its replies count only within a *primary lease*, a few seconds after a
+//! *look-up* has found it to be the primary still.
 
 use super::timing::YOUNG;
 use crate::{
@@ -52,7 +56,9 @@ impl Evidence<'_> {
 }
 
 impl Kind {
-    /// Classifies a server. Fails for a supplied connection to a server with replicas.
+    /// Classifies a server by whether another could take its place, in which case its replies need
+    /// look-ups. Fails if the user has supplied a connection to a server with replicas, because the
+    /// client cannot look that up.
     pub(super) fn of(
         evidence: Evidence<'_>,
         settings: &Settings,
@@ -77,7 +83,8 @@ impl Kind {
             });
         }
 
-        // Without a grace, the user has accepted what a restart may do.
+        // A server that has just started may be a restarted primary whose replica is about to take
+        // over. With `restart_grace` at zero, the user has accepted that risk.
         let incarnation = evidence.incarnation;
         let timing = &settings.timing;
         let may_have_restarted =

@@ -4,6 +4,9 @@
 //! Its replicas prove nothing, because one of them may have been promoted. So only a
 //! [look-up](super::look_up) confirms a primary, and a reply or a push counts only for a short
 //! while after one.
+//!
+//! A *member* is a client that has an entry in the primary's list of clients, and *refreshes* it
+//! regularly. After a failover, the new primary waits for the members in that list.
 
 use std::time::Duration;
 
@@ -39,7 +42,8 @@ pub(super) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Whether a message that has arrived at `received` counts.
+    /// Whether a reply or a push that has arrived at `received` counts, because the server is known
+    /// to have been the primary shortly before.
     pub(super) fn covers(&self, received: Time) -> bool {
         let Some(kind) = self.kind else {
             return false;
@@ -48,7 +52,8 @@ impl Confirmation {
             return true;
         }
 
-        // A member also needs a recent refresh, so that its entry outlasts every vote.
+        // A member also needs a recent refresh. Otherwise its entry could expire while it holds a
+        // lock, and a new primary would not wait for it.
         let mut as_of = self.confirmed_at;
         if kind == Kind::Member {
             as_of = as_of.min(self.refreshed_at);
@@ -56,7 +61,8 @@ impl Confirmation {
         received < as_of.plus(self.duration)
     }
 
-    /// What keeps the primary lease from being renewed, if anything is known to.
+    /// Why the primary lease is not being renewed, for the error that a caller sees. `None` if
+    /// nothing is known to be wrong.
     pub(super) fn obstacle(&self, now: Time) -> Option<Cause> {
         // Members share their look-ups through refreshes, so a failed refresh is the first cause.
         if let Some(failure) = &self.refresh_failure {
@@ -159,7 +165,8 @@ impl PrimaryLease {
         }
     }
 
-    /// Sleeps until the time that `due` gives, which may change meanwhile.
+    /// Sleeps until the time that `due` gives. That time is computed again whenever the state
+    /// changes, for example when an idle client makes a call and needs a look-up sooner.
     pub(super) async fn sleep(&self, due: impl Fn(&Confirmation, Time) -> Time) {
         let mut changes = self.state.subscribe();
         loop {

@@ -1,5 +1,8 @@
 //! A *look-up* finds the node's server again, as a new client would. It confirms a session's server
 //! only if it ends at the same process, as far as the servers tell their ids.
+//!
+//! A primary cannot tell that a failover has replaced it. Its replies therefore count only within
+//! the *primary lease*, a few seconds after a look-up has confirmed it.
 
 use std::time::Duration;
 
@@ -27,13 +30,17 @@ pub(super) fn due(
     jitter: Duration,
     now: Time,
 ) -> Time {
+    // The client has no address for a connection that the user has supplied.
     if kind == Kind::Supplied {
         return Time::NEVER;
     }
+    // A server without replicas is looked up rarely, only to follow an address that has moved.
     if !kind.needs_primary_lease(state.confirmed_at) {
         return last_began_at.plus(LONE_LOOK_UP + jitter);
     }
 
+    // A busy client renews its primary lease well before the end. An idle one saves the traffic,
+    // and its next call may have to wait for a look-up.
     let longest_age = if state.is_idle(now) {
         IDLE_LOOK_UP_AGE
     } else {
@@ -42,14 +49,18 @@ pub(super) fn due(
     state.confirmed_at.plus(longest_age)
 }
 
-/// Looks the primary up, and returns whether it is still the server of `session`.
-pub(super) async fn finds(
+/// Looks the primary up, and returns whether it is still the server of `session`. False means that
+/// another server has taken over, so the session must end. An error proves neither.
+pub(super) async fn finds_same_server(
     session: &Session,
     discovery: &Discovery,
     context: &Context,
 ) -> Result<bool, Cause> {
     let endpoint = discovery.find().await?;
-    if endpoint.identity() != session.endpoint.identity() {
+
+    // Sentinel's epoch rises with each failover. The address alone would miss that the same server
+    // was chosen again, with another primary in between.
+    if endpoint.address_and_epoch() != session.endpoint.address_and_epoch() {
         return Ok(false);
     }
 
@@ -80,7 +91,8 @@ async fn leads_to(
         return Ok(true);
     }
 
-    // Only a server that can be a node takes the place of this one.
+    // If the other server is unusable, such as a replica, the handshake fails. The look-up then
+    // ends in an error, so that the client does not give up its session for that server.
     handshake::handshake(connection, context, false).await?;
     Ok(false)
 }

@@ -1,8 +1,16 @@
 //! A client's membership in a *term*, the time for which one server is a group's primary.
 //!
-//! The clients end a new term's pause early by *reclaiming*, as in NFSv4.1 (RFC 8881, section
-//! 8.4.2). A successor awaits the members in its copy of the record, so the membership stands still
-//! while a failover may be under way: nobody is vouched for, and nobody leaves.
+//! The primary's *term record* lists its clients, the *members*, each with a rising *serial*. A
+//! member keeps its entry alive with regular *refreshes*. After a failover, the new primary, or
+//! *successor*, may lack the keys of held locks, and pauses until those must have expired. The term
+//! *opens* early if every member in the successor's *copy* of the record has restored its keys and
+//! then *checked in*. This is reclaiming as in NFSv4.1 (RFC 8881, section 8.4.2).
+//!
+//! A newcomer may be missing from the copy, so it takes no locks until it is *admitted*. Either all
+//! replicas have its entry, or an older member *vouches* for it: that member will refuse to check
+//! in with a copy that lacks the newcomer. A copy that lacks a newcomer, or lists a client that has
+//! left, thus causes the full pause. So while a failover may be under way, nobody vouches or
+//! leaves.
 //!
 //! [`Member`] is a state machine without I/O. A client that dies leaves its entry to expire.
 
@@ -122,8 +130,10 @@ pub(super) enum Action {
 }
 
 impl Member {
-    /// The membership after a join. It continues `previous` if that is of the same term. Otherwise
-    /// this decides, once, whether the client may check in, and the previous id is given up.
+    /// The membership after a join. A reconnect within the same term continues `previous`.
+    ///
+    /// In a new term, the client starts afresh under a new id, and decides whether its previous id
+    /// may check in. That id is given up, so that it cannot help two successors to open early.
     pub(super) fn join(
         previous: Option<Self>,
         reading: Reading,
@@ -159,7 +169,9 @@ impl Member {
         }
     }
 
-    /// Ends this membership, and decides whether its id checks in with the term of `successor`.
+    /// Ends this membership, and decides whether its id checks in with the new primary, whose
+    /// record is `successor`. It does if that primary awaits it, unless the copy gives reason to
+    /// fear a holder that nobody is waiting for.
     fn into_check_in(self, successor: &Reading, server: &Server) -> CheckIn {
         let Some(prolonged_at) = successor.record.prolonged_at else {
             return CheckIn::NotAwaited;
@@ -210,6 +222,7 @@ impl Member {
             replicated: self.acknowledgements.replicated_until(),
             replica_lost: self.replica_lost_at,
         };
+        // A newcomer is admitted at the latest when no older member is left to vouch for it.
         let older_entries_end = self.joined_at.plus(server.timing.entry_ttl);
 
         TermState {
@@ -232,8 +245,11 @@ impl Member {
             .with("member", &self.id)
     }
 
-    /// Adds the member's arguments to a refresh that is sent at `sent_at`. With `max_counter`, the
-    /// client has restored its votes, and checks in.
+    /// Adds the member's arguments to a refresh that is sent at `sent_at`.
+    ///
+    /// With `max_counter`, the client has restored its votes, and checks in. The new primary
+    /// continues the fencing tokens above that counter. A member that refuses to check in sends its
+    /// reason instead, so that all clients can report why the pause goes on.
     pub(super) fn refresh(
         &self,
         call: Invocation,
@@ -241,6 +257,7 @@ impl Member {
         max_counter: Option<u64>,
     ) -> Invocation {
         let mut call = self.identify(call).with("vouched", self.vouched_serial);
+        // Only a refresh with `sent` prolongs the entry. The others cost no replication.
         if self.prolongs(sent_at) {
             call = call.with("sent", as_millis(sent_at.since(Time::ORIGIN)));
         }
@@ -263,8 +280,9 @@ impl Member {
             .is_none_or(|last| sent_at.since(last) >= PROLONG)
     }
 
-    /// Takes the reply to the refresh sent at `sent_at`. Returns whether the script has found the
-    /// member's entry.
+    /// Takes the reply to the refresh sent at `sent_at`, and returns whether the script has found
+    /// the member's entry. Only then has the refresh taken effect, with its prolongation and
+    /// check-in.
     pub(super) fn handle_refresh(
         &mut self,
         reading: Reading,
@@ -286,6 +304,7 @@ impl Member {
         self.advance_admission();
         self.vouch();
 
+        // All members have checked in, so new votes count from now on.
         if self.reading.record.recovery == Recovery::Early
             && let Some(takeover) = &mut self.takeover
         {
@@ -306,7 +325,8 @@ impl Member {
         }
     }
 
-    /// Whether every replica whose copy could open early has the member's entry.
+    /// Whether every replica that could be promoted and open early has the member's entry. Any
+    /// successor would then wait for this member, so it can safely take locks.
     fn is_on_all_replicas(&self) -> bool {
         let Admission::Registered { offset } = self.admission else {
             return false;
@@ -317,15 +337,19 @@ impl Member {
             ..
         } = &self.reading;
 
-        // A replica that left more than an entry ttl ago has a copy that all members object to. So
-        // if none has come or gone for that long, only the present ones matter.
+        // A replica that left more than an entry ttl ago has so old a copy that no member would
+        // check in with it. So if none has come or gone for that long, only the present ones
+        // matter.
         let is_steady = record.steady_attachments.is_some()
             && record.steady_attachments == replication.attachments;
         is_steady && replication.has_spread(offset)
     }
 
-    /// Vouches for the newest member, once no failover can be under way. An earlier vouch could be
-    /// missing from the successor's copy, which would cause the full pause.
+    /// Vouches for the newest member, which the next refresh then admits. From then on, this member
+    /// refuses to check in with a successor that lacks the newcomer.
+    ///
+    /// If a replica has just left, this first waits until no failover can be under way. That
+    /// replica may lack the newcomer, so its promotion would cause the full pause.
     fn vouch(&mut self) {
         let newcomer_serial = self.reading.record.newcomer_serial;
         let serial = match newcomer_serial {
@@ -352,7 +376,9 @@ impl Member {
             return Departure::No;
         }
 
-        // A client that is not admitted cannot send its releases, and must not wait to do so.
+        // A client stays until the primary has its releases, so that its locks do not stay taken.
+        // But one that is neither admitted nor awaited cannot send them, and must not wait for
+        // that.
         let can_release = self.is_admitted() || self.is_awaited();
         if has_released || !can_release {
             Departure::Ready
@@ -372,12 +398,14 @@ impl Member {
             return self.on_failed_refresh(cause);
         }
 
-        // A successor may have opened without this client, so its votes must stop counting.
+        // The entry has expired, so a successor would not wait for this client. The session ends,
+        // because its replies must not count any more.
         if self.reading.record.entry == Some(MemberEntry::Missing) {
             return Action::End(SessionEnd::Expelled);
         }
 
-        // A successor would await in vain a client that left during the failover.
+        // If a replica has just left, the client stays until no failover can be under way. That
+        // replica still lists the client, and after a promotion would wait for it in vain.
         if departure != Departure::No && self.reading.record.has_entry() {
             let leave_at = *self.leave_at.get_or_insert(self.settles_at);
             if departure == Departure::Ready && leave_at <= self.reading.heard_at {
@@ -392,6 +420,8 @@ impl Member {
         Action::Report
     }
 
+    /// Decides whether a failed refresh ends the session. Usually it does not, because a reconnect
+    /// would put the client's leases in doubt, and the server is only checked.
     fn on_failed_refresh(&self, cause: &Cause) -> Action {
         if cause.is_deposed() {
             return Action::End(SessionEnd::Deposed);
@@ -420,7 +450,7 @@ impl Member {
             return sent_at.since(self.joined_at).clamp(PAUSE, LOOK_UP_GAP);
         }
 
-        // The next refresh admits the newcomer.
+        // The next refresh tells the script of the vouch, for which a newcomer is waiting.
         if self.has_just_vouched {
             return Duration::ZERO;
         }
@@ -432,6 +462,7 @@ impl Member {
             return RECHECK;
         }
 
+        // A replica that has just left may have been promoted, so the client checks more often.
         if self.is_unsettled() {
             LOOK_UP_GAP
         } else if is_idle {
@@ -449,7 +480,8 @@ impl Member {
         self.reading.record = reading.record;
     }
 
-    /// Takes a reading of the replicas, and notes if one has left or fallen silent since the last.
+    /// Takes a reading of the replicas. One that has left or fallen silent since the last reading
+    /// may be about to be promoted, so a failover counts as possible until `settles_at`.
     pub(super) fn read_replicas(
         &mut self,
         replication: Replication,
@@ -473,6 +505,9 @@ impl Member {
 
     /// Notes how far the replicas had got at the refresh sent at `sent_at`, and returns until when
     /// writes count as replicated. A look-up last confirmed the primary at `confirmed_at`.
+    ///
+    /// A `min_hold` waits for that time to pass its write, and the driver forgets the releases from
+    /// before it, since no failover can undo them.
     pub(super) fn note_progress(
         &mut self,
         sent_at: Time,
@@ -491,6 +526,7 @@ impl Member {
             settles_at: self.replicas_settle_at(server),
         };
 
+        // Work back to when a replica last left. It may have keys whose releases it never got.
         let replica_lost_at = progress.settles_at.minus(server.timing.unsettled);
         self.replica_lost_at = self.replica_lost_at.max(replica_lost_at);
 
@@ -498,8 +534,9 @@ impl Member {
         self.acknowledgements.replicated_until()
     }
 
-    /// Until when any replica that has gone may turn out to have been promoted. Unlike `settles_at`,
-    /// this covers those that went before the client joined.
+    /// Until when a replica that has gone may turn out to have been promoted. Until then, the
+    /// acknowledgements of the other replicas do not prove that a write survives. Unlike
+    /// `settles_at`, this covers replicas that went before the client joined.
     fn replicas_settle_at(&self, server: &Server) -> Time {
         let Reading {
             heard_at,

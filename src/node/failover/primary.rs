@@ -1,4 +1,12 @@
 //! A session whose replies count only while its server is known to be the node's primary.
+//!
+//! A replaced primary may go on replying, and cannot tell that it was replaced. So the client makes
+//! *look-ups*, which find the primary as a new client would, and counts a reply only within the
+//! *primary lease*, a few seconds after one.
+//!
+//! A replicated server *has terms*: its clients register as *members*, and *refresh* that entry
+//! regularly. A *lone* server has no replicas, and needs neither. Heartbeats only *check* that it
+//! is still alone and the same process.
 
 use std::{
     pin::pin,
@@ -69,7 +77,9 @@ pub(in crate::node) struct Primary {
 }
 
 impl Primary {
-    /// Opens the session `id` to an `endpoint` that a look-up begun at `asked_at` has found.
+    /// Opens the session `id` to an `endpoint` that a look-up begun at `asked_at` has found. Then
+    /// classifies the server, which decides what its replies need in order to count, and starts the
+    /// primary lease from that look-up.
     pub(in crate::node) async fn open(
         endpoint: &Endpoint,
         asked_at: Time,
@@ -87,8 +97,8 @@ impl Primary {
         let counts_push = move || lease_for_pushes.get().covers(clock.now());
         let session = Session::open(endpoint, id, context, counts_push).await?;
 
-        // The sentinels or shards may know another process at this address, which may go on
-        // serving other clients.
+        // The sentinels or shards name another process than the one that has answered. A host name
+        // can pass to a new server while the old one goes on serving other clients.
         if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
             session.liveness.lose(SessionEnd::Moved);
             let started = session.found.incarnation.latest_start;
@@ -103,7 +113,8 @@ impl Primary {
             serves_since: known.start_of(context.index, &session, clock.now()),
         };
 
-        // A server that has replaced another counts as if it had started only then (R5).
+        // A server that has replaced another lacks that one's keys, whatever its uptime. So it must
+        // sit out the restart grace as if it had started only then (R5).
         let mut incarnation = Incarnation {
             latest_start: server.serves_since,
             ..session.found.incarnation
@@ -118,7 +129,8 @@ impl Primary {
         let kind = Kind::of(evidence, &context.settings, clock.now())?;
         if kind.has_terms() {
             known.remember_terms(context.index, &session);
-            // Another server of the group may be older, so this is never a new deployment (R5).
+            // Another server of the group may be older and have granted locks. An unbounded start
+            // keeps this one from passing for a new deployment, which would skip the grace (R5).
             incarnation.earliest_start = Time::ORIGIN;
         }
 
@@ -190,7 +202,8 @@ impl Primary {
         self.primary_lease.get().covers(self.clock.now())
     }
 
-    /// Runs a script, and returns its replies if they count.
+    /// Runs a script, and returns its replies only if a look-up shows that the server was still the
+    /// primary. A replaced primary could grant a lock that its successor grants too.
     pub(in crate::node) async fn call(
         &self,
         invocation: &Invocation,
@@ -226,6 +239,9 @@ impl Primary {
         self.session.invoke(invocation).await
     }
 
+    /// Runs a script on a lone server along with a heartbeat, and fails unless the heartbeat finds
+    /// the server unchanged. A server that has got a replica can fail over, and no successor would
+    /// wait for the locks that this client takes without registering.
     async fn invoke_and_check(
         &self,
         invocation: &Invocation,
@@ -257,8 +273,8 @@ impl Primary {
             return true;
         }
 
-        // A replica that hangs is noticed, is then given time to be promoted, and a look-up
-        // finally shows that it was not.
+        // The limit covers the worst case of a replica that hangs: the time to notice that, the
+        // time in which it might be promoted, and a look-up that shows that it was not.
         let began_at = self.clock.now();
         let limit = began_at.plus(SILENT_REPLICA + self.server.timing.unsettled + LOOK_UP_AGE);
         let wait = ReplicationWait { began_at, limit };
@@ -288,7 +304,9 @@ impl Primary {
         self.replicated_until.send_replace(time);
     }
 
-    /// Sends a heartbeat, which also checks a server without terms.
+    /// Sends a heartbeat. For a lone server, this also checks that it has got no replica and has
+    /// not been replaced, and otherwise ends the session. Its replies count only soon after such a
+    /// check.
     pub(in crate::node) async fn heartbeat(&self) {
         let sent_at = self.clock.now();
         let shows_replication = self.session.found.replication.is_some();
@@ -303,7 +321,8 @@ impl Primary {
             return;
         };
 
-        // A server that has got a replica needs a new session, in which the client joins a term.
+        // A server that has got a replica can fail over. The client needs a new session, in which
+        // it registers as a member, so that a successor will wait for it.
         if let Some(replication) = info::replication(&info)
             && self.kind.is_outdated_by(&replication)
         {

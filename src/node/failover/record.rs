@@ -1,4 +1,8 @@
 //! The reply of `term.lua`, which maintains the term record.
+//!
+//! A *term* is the time for which one server is the primary of a replicated node. The *term record*
+//! is stored on that server, and lists its clients, the *members*. After a failover, the new
+//! primary *awaits* those members: it grants locks early only once all have restored their keys.
 
 use std::time::Duration;
 
@@ -96,6 +100,7 @@ impl TermRecord {
         )
     }
 
+    /// Reads the record from the script's named fields; `None` if one is missing or malformed.
     fn from_fields(now: u64, fields: Fields<'_>) -> Option<Self> {
         Some(Self {
             now,
@@ -192,7 +197,8 @@ fn recovery(fields: Fields<'_>) -> Option<Recovery> {
     }
 }
 
-/// The recovery of a term that is not open early, and awaits these `members`.
+/// The reason that `health` gives for a new primary that is still waiting for these `members`: the
+/// names of their clients, so that an operator can find them.
 fn awaiting(members: &Value) -> Option<Recovery> {
     // A member's id is a uuid, a colon and the name of its client.
     let mut clients = Vec::new();
@@ -202,7 +208,8 @@ fn awaiting(members: &Value) -> Option<Recovery> {
         clients.push(name.to_owned());
     }
 
-    // With all members back, only the server's clock can keep the term closed.
+    // With all members back, the term stays closed only until the server's clock has passed the old
+    // fencing tokens, because new tokens begin at that clock.
     if clients.is_empty() {
         return Some(Recovery::ClockBehind);
     }

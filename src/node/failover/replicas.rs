@@ -1,7 +1,9 @@
 //! Which of the primary's writes a successor would have (R15, R16).
 //!
-//! A write is *replicated* once every replica has acknowledged it, and a look-up has shown that no
-//! replica that left before that was promoted.
+//! A *successor* is the replica that a failover promotes. A write is *replicated* once every
+//! replica has acknowledged it, and a *look-up*, which finds the primary anew, has shown that no
+//! replica that left before that was promoted. The replicas' offsets are read with each *refresh*,
+//! the client's regular call to the primary.
 
 use std::time::Duration;
 
@@ -36,7 +38,8 @@ impl Acknowledgements {
         self.replicated_until
     }
 
-    /// Takes in what a refresh has found. A look-up last confirmed the primary at `confirmed_at`.
+    /// Advances `replicated_until` to the latest refresh whose offset all replicas have
+    /// acknowledged. A look-up last confirmed the primary at `confirmed_at`.
     pub(super) fn note(&mut self, latest: Progress, confirmed_at: Time) {
         let oldest = *self.unacknowledged.get_or_insert(latest);
 
@@ -77,8 +80,9 @@ pub(super) enum NextStep {
 }
 
 impl ReplicationWait {
-    /// Decides after the caller has asked for a refresh. `has_refreshed` says whether one has
-    /// succeeded since.
+    /// Decides whether a caller that needs its writes to survive a failover may go on, must wait
+    /// longer, or must write again. The caller has just asked for a refresh, and `has_refreshed`
+    /// says whether one has succeeded since.
     pub(super) fn next_step(
         self,
         replicated_until: Time,
@@ -95,7 +99,8 @@ impl ReplicationWait {
             return NextStep::Retry(pause.clamp(PAUSE, LOOK_UP_GAP));
         }
 
-        // The limit excuses the replicas, but not a primary that is silent or unconfirmed.
+        // At the limit the caller goes on without the replicas, so that a broken one cannot block
+        // it for ever. But a primary that does not answer a refresh may have been replaced.
         if has_refreshed {
             NextStep::Proceed
         } else {

@@ -1,4 +1,14 @@
 //! When the votes of a new term count, and whether a client may help to open the term early.
+//!
+//! A *term* is the time for which one server is the primary, and a *vote* is a lock's key on it. A
+//! new primary may lack keys, so its term begins closed. It *opens*, and new votes count, after two
+//! waits. In the *takeover delay*, clients may still count the old primary's replies. In the
+//! *grace* after that, the leases from those replies expire.
+//!
+//! The term opens early if all *members*, the clients in the new primary's *copy* of the term
+//! record, *check in*: each reports that it has restored its votes. Members are numbered by
+//! *serials*, and one *vouches* for a newcomer by promising not to check in with a copy that lacks
+//! it.
 
 use std::time::Duration;
 
@@ -23,8 +33,11 @@ pub(crate) struct Server {
     pub(crate) serves_since: Time,
 }
 
-/// When the votes of a term count, unless it opens early. Its takeover delay ends at `begins_at`,
-/// and the client reached it at `joined_at`. `None` if the grace is off and there was no failover.
+/// From when a term's primary may renew votes, and from when it may grant new ones unless the term
+/// opens early. The takeover delay ends at `begins_at`, and the client reached the primary at
+/// `joined_at`.
+///
+/// `None` if there is nothing to wait for, because the grace is off and there was no failover.
 pub(crate) fn takeover(
     cause: TermCause,
     begins_at: Time,
@@ -35,12 +48,13 @@ pub(crate) fn takeover(
     let begins_at = match cause {
         TermCause::Failover => begins_at,
         TermCause::Start if timing.restart_grace.is_zero() => return None,
-        // The client that began the term may not have seen the server replace another.
+        // The record dates this term from the server's start. But this client may have seen the
+        // server replace another since, and then counts from that moment.
         TermCause::Start => begins_at.max(server.serves_since.plus(timing.delay)),
     };
 
-    // This client may have renewed its votes in another term until it joined. That term's primary
-    // lease must be over before a renewal counts here.
+    // An earlier primary may go on granting locks for a takeover delay after this client has
+    // joined. It would not know of a vote that is renewed here, so renewals count only afterwards.
     let renews_from = joined_at.plus(timing.delay);
 
     Some(Takeover {
@@ -61,7 +75,9 @@ pub(super) fn takeover_on_joining(reading: &Reading, server: &Server) -> Option<
     Some(takeover)
 }
 
-/// The latest time at which the term's takeover delay ends, on the client's clock.
+/// The latest time at which the term's takeover delay ends, converted from the server's clock to
+/// the client's. Erring on the late side only lengthens the pause, whereas an early time could let
+/// two primaries grant.
 pub(super) fn end_of_delay(reading: &Reading, server: &Server) -> Time {
     let record = &reading.record;
     let distance = Duration::from_millis(record.begins.abs_diff(record.now));
@@ -102,14 +118,19 @@ pub(crate) enum Objection {
 }
 
 impl Objection {
-    /// A member's objection to checking in with `server`, if it has one.
+    /// A member's objection to checking in with the new primary `server`, if it has one. In each of
+    /// these cases, a lock may be held by a client that the primary is not waiting for, and opening
+    /// early would give that lock away.
     pub(crate) fn of(copy: Inheritance, server: &Server) -> Option<Self> {
+        // The copy lacks a newcomer that this member has let in.
         if copy.vouched_serial > copy.inherited_serial {
             return Some(Self::UnknownMember);
         }
+        // The copy is so old that another server may have sat out its grace and granted locks.
         if copy.prolonged_at.plus(server.timing.restart_grace) < copy.begins_at {
             return Some(Self::LongOutage);
         }
+        // The copy is older than the server's process, and may come from a snapshot.
         if copy.prolonged_at <= server.started {
             return Some(Self::Restart);
         }

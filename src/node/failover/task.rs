@@ -2,6 +2,16 @@
 //!
 //! This module sends what [`Member`] asks for, and passes the replies on to it and to the primary
 //! lease.
+//!
+//! This file relies on these terms:
+//!
+//! - A *look-up* finds the primary as a new client would. A replaced primary may go on replying, so
+//!   its replies count only within the *primary lease*, a few seconds after a look-up.
+//! - A *term* is the time for which one server is the primary. Its *term record* lists the clients,
+//!   or *members*, and holds the latest look-up, so that one serves them all.
+//! - A *refresh* is a member's regular call of `term.lua`. It keeps the member's entry alive.
+//! - After a failover, a member restores its locks and places on the new primary, and then *checks
+//!   in*. Locks resume early once all members have done so.
 
 use std::{convert::Infallible, future::pending, pin::pin, time::Duration};
 
@@ -50,8 +60,11 @@ pub(in crate::node) struct Task<'a> {
 }
 
 impl Task<'_> {
-    /// Joins the primary's term, or begins a term if the primary is new. `member` is the client's
-    /// last membership, which ends unless it belongs to this term.
+    /// Joins the primary's term, or begins a term if the primary is new. Does nothing on a server
+    /// without replicas, or for a client that takes no locks, except to end the last membership.
+    ///
+    /// `member` is that last membership. The script gets its id, to tell whether a new primary is
+    /// waiting for this client to check in.
     pub(in crate::node) async fn join(&self, member: &mut Option<Member>) -> Result<(), Cause> {
         let Primary {
             kind,
@@ -98,8 +111,9 @@ impl Task<'_> {
         })
     }
 
-    /// Keeps the session's replies counting, and calls `report` whenever the term may have changed.
-    /// Returns when the session must end.
+    /// Runs the look-ups and the refreshes without which the session's replies would stop counting.
+    /// Calls `report` whenever the term may have changed. Returns when the session must end, for
+    /// example because another server has taken over.
     pub(in crate::node) async fn run(
         &self,
         member: Option<&mut Member>,
@@ -109,7 +123,9 @@ impl Task<'_> {
         let wants_look_up = Notify::new();
         let follow_term = async {
             if let Some(member) = member {
-                return self.keep(member, leaving, &wants_look_up, report).await;
+                return self
+                    .keep_membership(member, leaving, &wants_look_up, report)
+                    .await;
             }
             if self.primary.kind == Kind::Observer {
                 return self.observe(report).await;
@@ -181,7 +197,8 @@ impl Task<'_> {
         }
     }
 
-    /// Waits until the next look-up is [due](look_up::due) or wanted.
+    /// Waits until the next look-up is [due](look_up::due), or a refresh has asked for one.
+    /// Look-ups keep a least distance, so that failing ones cannot become a busy loop.
     async fn next_look_up(&self, last_began_at: Time, jitter: Duration, wants_look_up: &Notify) {
         let earliest = last_began_at.plus(LOOK_UP_GAP);
         self.context.clock.sleep_until(earliest).await;
@@ -198,11 +215,14 @@ impl Task<'_> {
 
     /// Makes a look-up. Returns `began_at`, and whether the look-up has led to the session's server.
     async fn look_up_once(&self, began_at: Time) -> (Time, Result<bool, Cause>) {
-        let outcome = look_up::finds(&self.primary.session, self.discovery, self.context).await;
+        let outcome =
+            look_up::finds_same_server(&self.primary.session, self.discovery, self.context).await;
         (began_at, outcome)
     }
 
-    /// Records the outcome of a look-up. Returns why the session must end, if it must.
+    /// Records the outcome of a look-up. Finding the same server renews the primary lease, and
+    /// finding another ends the session. A failure proves nothing, so the primary lease just runs
+    /// on towards its end.
     fn on_look_up(&self, began_at: Time, outcome: Result<bool, Cause>) -> Option<SessionEnd> {
         match outcome {
             Ok(true) => {
@@ -222,8 +242,10 @@ impl Task<'_> {
 
     // ---- Membership
 
-    /// Keeps the client a member. Returns when the term or the membership is over.
-    async fn keep(
+    /// Refreshes the client's entry in a loop, so that a successor would wait for this client. The
+    /// refreshes also carry its check-in and share its look-ups. Returns when the server is no
+    /// longer the primary, the entry is gone, or the client may leave.
+    async fn keep_membership(
         &self,
         member: &mut Member,
         mut leaving: Leaving,
@@ -235,7 +257,8 @@ impl Task<'_> {
         loop {
             let began_at = self.context.clock.now();
 
-            // A client that is leaving has no votes to restore, so it checks in right away.
+            // The counter is set once the client may check in: when the driver has restored all
+            // votes, or right away if the client is leaving and has none.
             let counter_on_leaving = *leaving.borrow_and_update();
             let max_counter = counter_on_leaving.or(primary.reclaimed());
             let departure =
@@ -252,7 +275,9 @@ impl Task<'_> {
                 Action::Report => report(member.state(&primary.server)),
                 Action::KeepQuiet => {}
                 Action::CheckServer => {
-                    // A failover may be under way, and must not wait for an idle client.
+                    // The refresh has failed, so a failover may be under way. Even an idle client
+                    // must now look for the new primary often, because that primary would wait for
+                    // it.
                     primary.primary_lease.need();
                     primary.session.liveness.wants_heartbeat.notify_one();
                 }
@@ -261,6 +286,8 @@ impl Task<'_> {
             if member.must_look_up() {
                 wants_look_up.notify_one();
             }
+            // A new member waits for the replicas to have its entry, and a `min_hold` for them to
+            // have its keys. By themselves, they acknowledge only once a second.
             if !member.is_admitted() || primary.awaits_replicas() {
                 self.prompt_replicas(&member.reading().replication).await;
             }
@@ -268,7 +295,8 @@ impl Task<'_> {
         }
     }
 
-    /// Waits until the refresh after the one begun at `last_began_at` is due or wanted.
+    /// Waits until the refresh after the one begun at `last_began_at` is due. The wait ends early
+    /// if the client has news for the record: a look-up, a check-in, or its wish to leave.
     async fn next_refresh(&self, member: &Member, last_began_at: Time, leaving: &mut Leaving) {
         let due = |confirmation: &Confirmation, now| {
             let interval = member.interval(last_began_at, confirmation.is_idle(now));
@@ -282,8 +310,11 @@ impl Task<'_> {
         }
     }
 
-    /// Prolongs the client's entry, shares its latest look-up, and adopts the latest of any client.
-    /// Checks in if there is a `max_counter`, which means that no vote is left to restore.
+    /// Makes one refresh: prolongs the client's entry, shares its latest look-up, and adopts the
+    /// latest of any client.
+    ///
+    /// A `max_counter` means that no vote is left to restore, so the refresh also checks in. The
+    /// new primary continues the fencing tokens above that counter.
     async fn refresh(&self, member: &mut Member, max_counter: Option<u64>) -> Result<(), Cause> {
         let Primary {
             primary_lease,
@@ -292,8 +323,8 @@ impl Task<'_> {
         } = self.primary;
         let clock = self.context.clock;
 
-        // A replica that left during a silence must be in the record before a write can count as
-        // replicated (S10).
+        // The last reading of the replicas is old, and one may have left since and been promoted.
+        // The refresh must report that, or writes that it lacks would count as replicated (S10).
         if clock.now().since(member.reading().heard_at) > SILENT_REPLICA {
             let replication = self.replication().await?;
             member.read_replicas(replication, clock.now(), server);
@@ -317,8 +348,9 @@ impl Task<'_> {
         Ok(())
     }
 
-    /// The arguments of a refresh that do not depend on the membership. `last` is the previous
-    /// reading.
+    /// The arguments of a refresh that do not depend on the membership: the client's latest
+    /// look-up, for the other clients to use, and the age at which the script should ask for a new
+    /// one. `last` is the previous reading.
     fn refresh_call(&self, last: &Reading, now: Time) -> Invocation {
         let Primary {
             primary_lease,
@@ -339,6 +371,8 @@ impl Task<'_> {
         } else {
             LOOK_UP_GAP
         };
+        // Another name for the node may lead to another server, so only clients that use the same
+        // name share their look-ups.
         let route = format!("{:x}", digest(&self.discovery.name()));
 
         self.invocation("refresh")
@@ -351,7 +385,9 @@ impl Task<'_> {
             .with("entry_ttl", as_millis(server.timing.entry_ttl))
     }
 
-    /// Takes in a refresh that was sent at `sent_at`, and has found the member's entry.
+    /// Renews the primary lease after a refresh, sent at `sent_at`, has found the member's entry.
+    /// The reply has the age of the latest look-up of any client, which spares this client its own.
+    /// Also tells the callers that wait for the replicas how far those have got.
     fn renew_primary_lease(&self, member: &mut Member, sent_at: Time) {
         let Primary {
             primary_lease,
@@ -359,7 +395,8 @@ impl Task<'_> {
             ..
         } = self.primary;
 
-        // The server measured the age after the refresh was sent, however long the reply took.
+        // Count the age back from when the refresh was sent. The server measured it later, so the
+        // look-up can only seem older than it is, however long the reply took.
         let timing = &self.context.settings.timing;
         let look_up_age = timing.by_a_slow_clock(member.reading().look_up_age());
         primary_lease.confirm(sent_at.minus(look_up_age));
@@ -370,7 +407,8 @@ impl Task<'_> {
         self.primary.set_replicated_until(replicated_until);
     }
 
-    /// Reports the term's pause, without joining the term.
+    /// For a client that takes no locks: polls the term record, and reports whether a failover has
+    /// paused locks. The client does not join the term, so no failover has to wait for it.
     async fn observe(&self, mut report: impl FnMut(TermState)) -> SessionEnd {
         loop {
             match self.inspect().await {
@@ -390,7 +428,9 @@ impl Task<'_> {
         Invocation::term(&self.context.settings.key_prefix, action)
     }
 
-    /// Runs an action that decides whether a term must begin, and tells it about the server.
+    /// Runs `join` or `inspect` with the server's ids and uptime. The script compares the ids with
+    /// the record to detect a failover or a restart, and needs the durations to time a new term's
+    /// pause.
     async fn introduce(&self, call: Invocation) -> Result<Reading, Cause> {
         let Primary {
             session, server, ..
@@ -398,7 +438,9 @@ impl Task<'_> {
         let replication = self.replication().await?;
         let uptime = self.context.clock.now().since(server.serves_since);
 
-        // No client takes a server that sentinels or shards have named for a lone one.
+        // Clients that saw no replica have not registered, and may hold locks for `lone_votes`
+        // more. There are none if sentinels or shards name the server, because all clients register
+        // then.
         let lone_votes = if self.discovery.is_group() {
             Duration::ZERO
         } else {
@@ -421,7 +463,8 @@ impl Task<'_> {
         self.update(&call).await
     }
 
-    /// Runs the term record's script. Fails unless the server is still the primary of that term.
+    /// Runs the term record's script, and reads how far the replicas have got. Fails unless the
+    /// server is still the primary of that term.
     async fn update(&self, call: &Invocation) -> Result<Reading, Cause> {
         let reply = self.in_time(self.primary.session.invoke(call)).await?;
         let heard_at = self.context.clock.now();
@@ -436,8 +479,11 @@ impl Task<'_> {
         })
     }
 
-    /// Reads the server's replicas, and then their attachments. Fails unless the server is still
-    /// the primary of the stream of writes that the handshake found.
+    /// Reads the server's replicas from `INFO`, and their *attachments*: counts that change
+    /// whenever a replica comes or goes, even between two readings.
+    ///
+    /// Fails if the server is a replica now, or has another replication id than at the handshake.
+    /// It may then have lost writes, and the session must end.
     async fn replication(&self) -> Result<Replication, Cause> {
         let session = &self.primary.session;
         let commands = vec![info::command("replication"), info::command("stats")];
@@ -457,7 +503,8 @@ impl Task<'_> {
             return Err(Cause::deposed());
         }
 
-        // A service may hide its statistics. Newcomers are then admitted by other members only.
+        // A service may hide its statistics. A new client then cannot tell that all replicas have
+        // its entry, and has to wait for another member to admit it.
         let stats = stats.ok();
         replication.attachments = stats.and_then(|stats| info::attachments(&replication, &stats));
         Ok(replication)

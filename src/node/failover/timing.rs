@@ -1,5 +1,9 @@
 //! The durations of the failover. Safety rests on [`TermTiming`], [`YOUNG`] and [`LONE_CHECK_AGE`];
 //! the other constants pace the traffic, or detect servers that break the assumptions.
+//!
+//! A client counts a primary's replies only for a *primary lease* after a *look-up* has found that
+//! primary anew. It is also a *member* in the primary's *term record*, a list of clients for which
+//! a successor waits, and *refreshes* its entry there. A *lone* server has no replicas.
 
 use std::time::Duration;
 
@@ -82,6 +86,8 @@ pub(crate) struct TermTiming {
 }
 
 impl TermTiming {
+    /// Derives the durations from the settings.
+    ///
     /// `lag` is how long a look-up may still lead to a primary after another look-up has led to its
     /// successor. `is_group` is set if sentinels or shards name the primary.
     pub(crate) fn new(settings: &Settings, lag: Duration, is_group: bool) -> Self {
@@ -89,7 +95,8 @@ impl TermTiming {
         let primary_lease = if is_group { GROUP_LEASE } else { ADDRESS_LEASE };
         let delay = timing.by_a_slow_clock(primary_lease + lag);
 
-        // A reply counts for a primary lease after a refresh, and its vote is valid for a grace.
+        // A reply counts for a primary lease after a refresh, and its vote is valid for at most a
+        // grace. A member's entry must outlast both, or a successor would not wait for a holder.
         let vote_lifetime = (primary_lease + timing.restart_grace).max(LONGEST_GAP);
 
         Self {
