@@ -15,7 +15,7 @@ pub use crate::{
 
 /// The name that the client of `builder` would give its connections.
 pub fn connection_name(builder: &Builder) -> String {
-    builder.label()
+    builder.connection_name()
 }
 
 /// Connects a client that takes no locks, so that no failover awaits it.

@@ -11,7 +11,7 @@ use crate::{
     driver::{Driver, partitions::Client},
     error::BuildError,
     node::{
-        KnownServers, label,
+        KnownServers, connection_name,
         url::{self, Target},
     },
     settings::{Credentials, Secret, Settings},
@@ -450,10 +450,10 @@ impl Builder {
     }
 
     /// The name of the client's connections.
-    pub(crate) fn label(&self) -> String {
+    pub(crate) fn connection_name(&self) -> String {
         let targets = self.targets.iter().enumerate();
         let names = targets.map(|(index, target)| target.name(index)).collect();
-        label(&self.settings(), names)
+        connection_name(&self.settings(), names)
     }
 
     /// The settings, with the defaults that depend on the nodes.
@@ -535,7 +535,7 @@ impl Builder {
 
     /// Begins to connect to the nodes of a partition.
     fn open(&self, partition: usize, known_servers: &Arc<KnownServers>) -> Opening {
-        let mut opening = Opening::new(self.settings(), partition, &self.label());
+        let mut opening = Opening::new(self.settings(), partition, &self.connection_name());
         #[cfg(feature = "test-util")]
         if let Some(transport) = self.transport() {
             opening.set_transport(transport);

@@ -30,8 +30,8 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    /// A partition without nodes. `label` is the name of its connections.
-    pub(super) fn new(mut settings: Settings, partition: usize, label: &str) -> Self {
+    /// A partition without nodes.
+    pub(super) fn new(mut settings: Settings, partition: usize, connection_name: &str) -> Self {
         let name = settings.client_name.get_or_insert_with(default_name);
         let id = ClientId::new(Rng.uuid(), name);
         let (inbox, pushes) = Inbox::new();
@@ -43,7 +43,7 @@ impl Opening {
             clock: Clock::Boot,
             settings: Arc::new(settings),
             channel: id.channel().into(),
-            label: label.into(),
+            connection_name: connection_name.into(),
             inbox,
             #[cfg(feature = "tls")]
             tls: Arc::default(),

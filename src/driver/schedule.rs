@@ -64,13 +64,13 @@ impl Schedule {
     /// Brings a request's entries up to date: queues its commands that are due, and sets its timer
     /// for the rest. Returns when the driver must run for it.
     ///
-    /// `is_leaving` says that the request is about to leave the table.
+    /// `is_done` says that the request is about to leave the table.
     pub(super) fn update(
         &mut self,
         key: Key,
         request: &Request,
         slot: &mut Slot,
-        is_leaving: bool,
+        is_done: bool,
         cx: Cx<'_>,
     ) -> Option<Time> {
         let mut timer = request.poll_timeout(cx);
@@ -95,7 +95,7 @@ impl Schedule {
             // A release that has to wait for an open call holds back the client's later requests
             // for the name, so that they cannot overtake it. A request that leaves the table must
             // lift that hold, or they would wait for ever.
-            let release_waits = !is_leaving && request.release_waits(node);
+            let release_waits = !is_done && request.release_waits(node);
             if queued.release_waits != release_waits {
                 queued.release_waits = release_waits;
                 queues.set_releasing(request.resource(), key, release_waits);

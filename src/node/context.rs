@@ -32,8 +32,8 @@ pub(crate) struct Context {
     pub(crate) settings: Arc<Settings>,
     /// The channel on which the client is notified of votes.
     pub(crate) channel: Arc<str>,
-    /// The name of the client's connections; see [`label`](super::label).
-    pub(crate) label: Arc<str>,
+    /// See [`connection_name`](super::connection_name).
+    pub(crate) connection_name: Arc<str>,
     pub(crate) inbox: Inbox,
     /// The last TLS configuration that was built.
     #[cfg(feature = "tls")]

@@ -171,7 +171,9 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
     ];
     commands.extend(Script::PRELOADED.map(Script::load));
     if sets_name {
-        commands.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
+        let mut set_name = cmd("CLIENT");
+        set_name.arg("SETNAME").arg(&*context.connection_name);
+        commands.push(set_name);
     }
     if connection.tag().is_some() {
         commands.push(cmd("CLUSTER").arg("MYID").clone());
@@ -416,7 +418,7 @@ async fn is_watched(connection: &Connection, identity: &Identity) -> bool {
 ///
 /// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST`
 /// shows whether they do.
-pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
+pub(crate) fn connection_name(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
 
     // These two appear as digests, because a connection's name may contain only printable ASCII
@@ -439,7 +441,10 @@ mod tests {
     /// Clients of different versions are compared during a rollout.
     #[test]
     fn the_label_is_the_same_in_every_version() {
-        let label = label(&Settings::default(), vec!["foobar".to_owned()]);
-        assert_eq!(label, "redlock-fifo:cbf29ce4:85944171:30000:1:5000:1");
+        let connection_name = connection_name(&Settings::default(), vec!["foobar".to_owned()]);
+        assert_eq!(
+            connection_name,
+            "redlock-fifo:cbf29ce4:85944171:30000:1:5000:1"
+        );
     }
 }

@@ -154,10 +154,10 @@ impl KnownServers {
         up_since: Time,
         ended: Time,
     ) {
-        let end = session.liveness.cause();
+        let end = session.liveness.end();
         let former = Former {
             run_id: session.found.run_id.clone(),
-            last_reply: session.liveness.last(),
+            last_reply: session.liveness.last_reply(),
             ended,
             up_since,
             has_moved: matches!(end, Some(SessionEnd::Moved | SessionEnd::Switched)),

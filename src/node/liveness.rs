@@ -62,14 +62,14 @@ impl Liveness {
     }
 
     /// Why the session ended, if it did.
-    pub(super) fn cause(&self) -> Option<SessionEnd> {
+    pub(super) fn end(&self) -> Option<SessionEnd> {
         self.end.get().copied()
     }
 
     /// Waits until the session ends. Only one task, the supervisor, may wait.
     pub(super) async fn lost(&self) -> SessionEnd {
         loop {
-            if let Some(cause) = self.cause() {
+            if let Some(cause) = self.end() {
                 return cause;
             }
             self.has_ended.notified().await;
@@ -77,7 +77,7 @@ impl Liveness {
     }
 
     /// When the server last replied.
-    pub(super) fn last(&self) -> Time {
+    pub(super) fn last_reply(&self) -> Time {
         *lock(&self.last_reply)
     }
 
@@ -94,7 +94,7 @@ impl Liveness {
     pub(super) fn unanswered(&self, sent: Time, waited: Duration, node_timeout: Duration) {
         // A server that has replied to other calls since is merely slow. Reconnecting would put all
         // leases in doubt, and slow the server further.
-        if self.last() > sent {
+        if self.last_reply() > sent {
             return;
         }
 
@@ -132,9 +132,9 @@ mod tests {
         liveness.heard(sent);
         liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
         liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        assert_eq!(liveness.cause(), None);
+        assert_eq!(liveness.end(), None);
         liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        assert_eq!(liveness.cause(), Some(SessionEnd::Silent));
+        assert_eq!(liveness.end(), Some(SessionEnd::Silent));
     }
 
     #[test]
@@ -145,9 +145,9 @@ mod tests {
         for _ in 0..10 {
             liveness.unanswered(sent, FULL_WAIT / 2, FULL_WAIT);
         }
-        assert_eq!(liveness.cause(), None);
+        assert_eq!(liveness.end(), None);
         liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        assert_eq!(liveness.cause(), Some(SessionEnd::Silent));
+        assert_eq!(liveness.end(), Some(SessionEnd::Silent));
     }
 
     #[test]
@@ -160,11 +160,11 @@ mod tests {
         for _ in 0..10 {
             liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
         }
-        assert_eq!(liveness.cause(), None);
+        assert_eq!(liveness.end(), None);
         for _ in 0..3 {
             liveness.unanswered(later, FULL_WAIT, FULL_WAIT);
         }
-        assert_eq!(liveness.cause(), Some(SessionEnd::Silent));
+        assert_eq!(liveness.end(), Some(SessionEnd::Silent));
     }
 
     #[test]
@@ -184,6 +184,6 @@ mod tests {
         let later = Time::default().plus(Duration::from_secs(1));
         liveness.heard(later);
         liveness.heard(Time::default());
-        assert_eq!(liveness.last(), later);
+        assert_eq!(liveness.last_reply(), later);
     }
 }

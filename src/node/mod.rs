@@ -17,8 +17,6 @@
 //! | [`log`] | Remembers what has been logged. |
 //! | [`backoff`] | Decides how long to wait before the next connection attempt. |
 //! | [`supervisor`] | Drives all of these, and reports changes to the driver. |
-//!
-//! Only this module and the fake server in `testing` know the types of redis-rs.
 
 mod backoff;
 pub(crate) mod codec;
@@ -49,7 +47,7 @@ pub(crate) use self::{
 };
 pub(crate) use self::{
     context::{Context, Inbox, Pushed},
-    handshake::label,
+    handshake::connection_name,
     history::KnownServers,
     supervisor::Node,
 };

@@ -189,7 +189,7 @@ impl Session {
 
     /// Takes the outcome of a script that was called at `sent`, and returns one answer for each
     /// command. Also records what the outcome shows of the server's clock and liveness.
-    pub(super) fn replies(
+    pub(super) fn answers(
         &self,
         invocation: &Invocation,
         outcome: Result<Value, Cause>,
@@ -203,7 +203,7 @@ impl Session {
         self.liveness.heard(received);
 
         let learn_clock = |millis| self.learn_clock(millis, sent, received);
-        let answers = match invocation.replies(reply, learn_clock) {
+        let answers = match invocation.answers(reply, learn_clock) {
             Ok(answers) => answers,
             Err(failure) => {
                 // A reply of the wrong shape ends the session. It may be another call's, so later
@@ -337,8 +337,7 @@ impl EndOnDrop<'_> {
 
 impl Drop for EndOnDrop<'_> {
     fn drop(&mut self) {
-        let Self(liveness) = self;
-        liveness.lose(SessionEnd::Broken);
+        self.0.lose(SessionEnd::Broken);
     }
 }
 

@@ -257,7 +257,7 @@ impl NodeState {
     /// The session, unless it has just ended.
     fn live(&self) -> Result<&Arc<Primary>, Cause> {
         let primary = self.primary.as_ref().map_err(Clone::clone)?;
-        match primary.session.liveness.cause() {
+        match primary.session.liveness.end() {
             Some(end) => Err(end.into()),
             None => Ok(primary),
         }
@@ -477,7 +477,7 @@ impl Supervisor {
         EndedSession {
             cause,
             began,
-            last_reply: session.liveness.last(),
+            last_reply: session.liveness.last_reply(),
             connected,
         }
     }
@@ -505,7 +505,7 @@ impl Supervisor {
 
     /// Sends heartbeats for ever. A heartbeat that finds trouble ends the session.
     async fn send_heartbeats(&self, primary: &Primary) -> Infallible {
-        let mut last_sent = primary.session.liveness.last();
+        let mut last_sent = primary.session.liveness.last_reply();
         loop {
             self.wait_for_heartbeat(primary, last_sent).await;
             last_sent = self.context.clock.now();
@@ -523,7 +523,7 @@ impl Supervisor {
 
         // A server that has not answered the last heartbeat is probed faster, to notice a dead
         // connection sooner.
-        let is_silent = liveness.last() < last_sent;
+        let is_silent = liveness.last_reply() < last_sent;
         let least_interval = if is_silent { FAST_HEARTBEAT } else { HEARTBEAT };
         clock.sleep_until(last_sent.plus(least_interval)).await;
 

@@ -20,16 +20,16 @@ pub(crate) struct Subject {
 /// What happened to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum EventKind {
-    /// A quorum agreed on the ticket.
+    /// The request has to wait, for the first time.
     InQueue { position: u64 },
     /// The request became the holder. A call for several names, or with a `min_hold`, gets its
     /// guard later.
     Acquired { token: u64, wait: Duration },
     /// The request ended before its turn: it was dropped, left the queue, or timed out.
     Left { position: u64, wait: Duration },
-    /// The guard was released or dropped.
+    /// The holder has given the lease up.
     Released { token: u64, held: Duration },
-    /// The lease was lost while its guard was alive. `faults` lists the nodes at fault, and
+    /// The lease ended before its holder gave it up. `faults` lists the nodes at fault, and
     /// `overdue` is how long after the end of the validity the client noticed.
     Lost {
         token: u64,

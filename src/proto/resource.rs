@@ -176,9 +176,8 @@ fn only_tag(text: &str) -> Option<&str> {
     tag(text).filter(|tag| tag.len() + "{}".len() == text.len())
 }
 
-/// Whether `prefix` itself contains a hash tag.
-pub(crate) fn has_tag(prefix: &str) -> bool {
-    tag(prefix).is_some()
+pub(crate) fn has_tag(key: &str) -> bool {
+    tag(key).is_some()
 }
 
 #[cfg(test)]

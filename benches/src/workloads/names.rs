@@ -134,7 +134,7 @@ async fn load_a_cluster(shard_count: usize) -> Result<Usage> {
         .restart_grace(Duration::ZERO);
     let client = Arc::new(Client::Fifo(builder.connect().await?));
 
-    // The first turn opens the partitions, and is not counted.
+    // The first turn warms up, and is not counted.
     take_turn(&client, 256).await?;
 
     let mut usage = Usage::default();

@@ -151,7 +151,7 @@ impl Invocation {
 
     /// Splits the script's reply into one answer per command. The reply begins with a reading of
     /// the node's clock, which is passed to `learn` even if the call was late.
-    pub(crate) fn replies(
+    pub(crate) fn answers(
         &self,
         reply: Value,
         learn: impl FnOnce(u64),

@@ -34,7 +34,7 @@ fn answer(words: &str) -> Value {
 
 /// The commands' replies in the script's reply to a call with one command.
 fn answers(reply: Value) -> Result<Vec<Value>, Cause> {
-    Invocation::list("", 0).replies(reply, drop)
+    Invocation::list("", 0).answers(reply, drop)
 }
 
 /// These are sent before the client knows whether the server wants a password. Such a server closes

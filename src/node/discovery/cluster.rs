@@ -45,7 +45,7 @@ struct Topology {
 
 /// A member of the cluster that has replied.
 #[derive(Clone)]
-struct Member {
+struct ClusterVoter {
     /// The member's id in the cluster, or its address if the service hides that id.
     id: String,
     /// The ids of the primaries that the member lists; `None` if it hides any of those, or its own.
@@ -53,7 +53,7 @@ struct Member {
     topology: Arc<Topology>,
 }
 
-impl Voter for Member {
+impl Voter for ClusterVoter {
     fn id(&self) -> &str {
         &self.id
     }
@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     /// The view of a majority of the shards, or of one member if the cluster has too few shards.
-    async fn owner(&self) -> Result<View<Member>, Cause> {
+    async fn owner(&self) -> Result<View<ClusterVoter>, Cause> {
         // Usually the shards are still those of the last look-up.
         let known = self.last_topology();
         if known.shards.len() >= LEAST_SHARDS
@@ -121,7 +121,7 @@ impl Cluster {
     }
 
     /// The view that a majority of `shards` supports.
-    async fn poll_shards(&self, shards: &[Address]) -> Result<View<Member>, Cause> {
+    async fn poll_shards(&self, shards: &[Address]) -> Result<View<ClusterVoter>, Cause> {
         let queries = shards.iter().map(|shard| self.ask_shard(shard));
         let mut poll = Poll::new(shards.len());
         let majority = poll.majority(queries).await;
@@ -132,7 +132,7 @@ impl Cluster {
 
     /// The view of the first seed that replies. If all seeds have stopped, any known member may
     /// reply instead.
-    async fn ask_seeds(&self) -> Result<View<Member>, Cause> {
+    async fn ask_seeds(&self) -> Result<View<ClusterVoter>, Cause> {
         // A seed may be a name that has moved to another member, so query it over a new connection.
         for seed in &self.seeds {
             self.lines.hang_up(Line::first(seed));
@@ -152,7 +152,7 @@ impl Cluster {
 
     /// The view of the first of `members` that replies. Fails with [`Cause::ConnectionRefused`]
     /// only if all members refuse the connection.
-    async fn first_view(&self, members: &[Address]) -> Result<View<Member>, Cause> {
+    async fn first_view(&self, members: &[Address]) -> Result<View<ClusterVoter>, Cause> {
         let queries = members.iter().map(|member| self.ask(member));
         let mut queries: FuturesUnordered<_> = queries.collect();
 
@@ -168,13 +168,13 @@ impl Cluster {
     }
 
     /// Like [`ask`](Self::ask), but names the shard in an error.
-    async fn ask_shard(&self, shard: &Address) -> Result<View<Member>, Cause> {
+    async fn ask_shard(&self, shard: &Address) -> Result<View<ClusterVoter>, Cause> {
         let reply = self.ask(shard).await;
         reply.map_err(|cause| error::at(Role::Shard, shard.server(), cause))
     }
 
     /// The view of the member at `address`. After a failure, this hangs up.
-    async fn ask(&self, address: &Address) -> Result<View<Member>, Cause> {
+    async fn ask(&self, address: &Address) -> Result<View<ClusterVoter>, Cause> {
         let line = Line::first(address);
         let reply = self.query(line).await;
         if reply.is_err() {
@@ -185,7 +185,7 @@ impl Cluster {
 
     /// Queries the member on `line`, and parses its replies. Keeps the member's topology for later
     /// look-ups, whether or not this one succeeds.
-    async fn query(&self, line: Line<'_>) -> Result<View<Member>, Cause> {
+    async fn query(&self, line: Line<'_>) -> Result<View<ClusterVoter>, Cause> {
         let [slots, own_id] = self.lines.query(line, queries()).await?;
         let slots = slots?;
         let own_id = parse_own_id(&own_id)?;
@@ -205,7 +205,7 @@ impl Cluster {
             epoch: None,
             process: owner.id.map(str::to_owned),
         };
-        let voter = Member {
+        let voter = ClusterVoter {
             // Two addresses may lead to one member, which must count once.
             id: own_id.unwrap_or(line.address.server()).to_owned(),
             shard_ids: own_id.and(shard_ids(&shards)),

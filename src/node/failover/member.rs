@@ -250,7 +250,7 @@ impl Member {
     /// With `max_counter`, the client has restored its votes, and checks in. The new primary
     /// continues the fencing tokens above that counter. A member that refuses to check in sends its
     /// reason instead, so that all clients can report why the pause goes on.
-    pub(super) fn refresh(
+    pub(super) fn refresh_call(
         &self,
         call: Invocation,
         sent_at: Time,
@@ -388,7 +388,7 @@ impl Member {
     }
 
     /// Decides what follows from the `outcome` of a refresh, whose reply `handle_refresh` has taken.
-    pub(super) fn on_refresh(
+    pub(super) fn after_refresh(
         &mut self,
         outcome: Result<(), &Cause>,
         departure: Departure,
@@ -664,7 +664,7 @@ mod tests {
                 }
 
                 member.handle_refresh(reading, at(now), false, &server());
-                let action = member.on_refresh(Ok(()), Departure::Ready, at(now));
+                let action = member.after_refresh(Ok(()), Departure::Ready, at(now));
 
                 let case = format!("{replica_is_gone_at:?} at {now}");
                 assert_eq!(member.vouched_serial == 2, now >= acts_from, "{case}");
@@ -729,7 +729,7 @@ mod tests {
                 Action::End(SessionEnd::Silent),
             ),
         ] {
-            let action = refreshed(entry).on_refresh(outcome, departure, at(100));
+            let action = refreshed(entry).after_refresh(outcome, departure, at(100));
             assert_eq!(action, expected, "{entry:?}, {outcome:?}, {departure:?}");
         }
     }

@@ -9,7 +9,7 @@
 //! | Does a new term begin? | `cause_of_term` in `term.lua` |
 //! | When do the term's votes count? | [`takeover::takeover`], and `open` in `term.lua` |
 //! | Is a client admitted? | `admit` in `term.lua`, and [`Member::handle_refresh`] |
-//! | Is a client still a member, and may it leave? | [`Member::on_refresh`] |
+//! | Is a client still a member, and may it leave? | [`Member::after_refresh`] |
 //! | May a client check in? | [`Objection::of`] |
 //! | Does a reply count? | [`Confirmation::covers`](lease::Confirmation::covers) |
 //! | Would a successor have a write? | [`replicas`] |

@@ -222,7 +222,7 @@ impl Primary {
         let received_at = self.clock.now();
         let replies = self
             .session
-            .replies(invocation, reply, sent_at, received_at)?;
+            .answers(invocation, reply, sent_at, received_at)?;
 
         // Rare paths are boxed, so that they do not enlarge the future of every call.
         if has_lease && !self.primary_lease.get().covers(received_at) {
@@ -252,7 +252,7 @@ impl Primary {
 
         // The check has failed, so the server may have got a replica or been replaced.
         if self.needs_check(sent_at) {
-            let end = self.session.liveness.cause();
+            let end = self.session.liveness.end();
             return Err(end.map_or(Cause::TimedOut, Cause::from));
         }
         Ok(reply)
@@ -280,7 +280,7 @@ impl Primary {
         let wait = ReplicationWait { began_at, limit };
 
         let mut updates = self.replicated_until.subscribe();
-        while self.session.liveness.cause().is_none() {
+        while self.session.liveness.end().is_none() {
             self.wants_refresh.notify_one();
             let has_refreshed = timeout(LOOK_UP_GAP, updates.changed()).await.is_ok();
 

@@ -270,7 +270,7 @@ impl Task<'_> {
                 .primary_lease
                 .set_refresh_failure(outcome.err().cloned());
 
-            match member.on_refresh(outcome, departure, self.context.clock.now()) {
+            match member.after_refresh(outcome, departure, self.context.clock.now()) {
                 Action::End(end) => return end,
                 Action::Report => report(member.state(&primary.server)),
                 Action::KeepQuiet => {}
@@ -333,7 +333,7 @@ impl Task<'_> {
         let sent_at = clock.now();
         let call = self.refresh_call(member.reading(), sent_at);
         let reading = self
-            .update(&member.refresh(call, sent_at, max_counter))
+            .update(&member.refresh_call(call, sent_at, max_counter))
             .await?;
 
         // A replica that has left may have been promoted, so even an idle client needs look-ups.

@@ -55,7 +55,7 @@ impl Rig {
         let (inbox, _) = Inbox::new();
         let clock = Clock::Boot;
         let channel = client_of("a").channel().into();
-        let label = "redlock-fifo:test".into();
+        let connection_name = "redlock-fifo:test".into();
         let context = Context {
             index,
             node: "test".into(),
@@ -63,7 +63,7 @@ impl Rig {
             clock,
             settings: Arc::new(settings),
             channel,
-            label,
+            connection_name,
             inbox,
             tls: Default::default(),
             transport: None,
