@@ -83,7 +83,7 @@ pub(super) async fn connect(
 
     // A server that is announced by its IP address may have a certificate for that address instead.
     // If this fails too, the first error is reported.
-    if let Some(ip) = address.ip()
+    if let Some(ip) = address.resolved_ip()
         && is_for_another_name(&outcome)
         && let Ok(socket) = socket::dial(address, resolved, context).await
     {
@@ -168,7 +168,12 @@ fn build(ca: Option<&[u8]>, identity: Option<&TlsIdentity>) -> Result<ClientConf
     let roots = trusted_roots(ca)?;
     let builder = ClientConfig::builder_with_provider(provider()?)
         .with_safe_default_protocol_versions()
-        .map_err(|_| BuildError::invalid(CA, "cannot be used: no version of TLS is available"))?
+        .map_err(|_| {
+            BuildError::invalid(
+                "nodes",
+                "has a rediss:// URL, but the crypto provider lacks TLS 1.2 and 1.3",
+            )
+        })?
         .with_root_certificates(roots);
 
     let Some((chain, key)) = identity else {
