@@ -471,7 +471,7 @@ impl State {
             // A new primary grants no locks until its clients have restored their votes and places.
             let is_term_closed = self.now() < self.nodes().grace_end(index);
             if is_term_closed && self.nodes().has_failed_over(index) {
-                node.check_in(|session_id| self.reclaimed(index, session_id));
+                node.allow_check_in(|session_id| self.reclaimed(index, session_id));
             }
             if self.is_leaving {
                 self.allow_leaving(index, node);

@@ -66,8 +66,9 @@ pub(super) async fn handshake(
     let received = context.clock.now();
 
     let identity = Identity::of(introduction.server, introduction.replication)?;
-    let has_tag = connection.tag().is_some();
-    if identity.is_in_cluster && !has_tag {
+    // Only a connection that was made for a cluster puts a hash tag in front of its keys.
+    let expects_cluster = connection.tag().is_some();
+    if identity.is_in_cluster && !expects_cluster {
         return Err(WrongServer::InCluster.into());
     }
     if identity.is_replica {
@@ -80,13 +81,15 @@ pub(super) async fn handshake(
         error::required(load, "script|load")?;
     }
 
+    // Only this process of the server gets these copies of the scripts. If a proxy switches to
+    // another server, the next call therefore fails instead of running there unnoticed.
     let incarnation = incarnation(&identity, millis, sent, received);
     let batch = PinnedScript::of(Script::Batch, incarnation.id);
     let term = PinnedScript::of(Script::Term, incarnation.id);
     let abilities = check_abilities(connection, context, &identity, &batch, listen).await?;
 
     // A cluster knows its members by their ids, and sentinels know a server by its run id.
-    let process = if has_tag {
+    let process = if expects_cluster {
         introduction.member_id
     } else {
         identity.run_id.clone()

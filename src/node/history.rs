@@ -67,8 +67,14 @@ impl Former {
     /// When the grace starts for the next server of the node, which has this `run_id` and
     /// `incarnation`. That is the time from which it has seen all the node's commands; any lock
     /// that was granted earlier may be missing there.
-    fn start_of_next(&self, run_id: Option<&str>, incarnation: Incarnation, now: Time) -> Time {
-        // A reconnect to the same process starts no new grace.
+    fn grace_start_of_next(
+        &self,
+        run_id: Option<&str>,
+        incarnation: Incarnation,
+        now: Time,
+    ) -> Time {
+        // A reconnect to the same process starts no new grace. Two servers that both hide their
+        // run ids cannot be told apart, and pass for the same.
         let is_same_server = self.run_id.as_deref() == run_id && !self.has_moved;
         if is_same_server {
             return incarnation.latest_start.max(self.up_since);
@@ -139,7 +145,7 @@ impl KnownServers {
         let incarnation = session.found.incarnation;
 
         self.with_history(index, session, |history| match &history.former {
-            Some(former) => former.start_of_next(run_id, incarnation, now),
+            Some(former) => former.grace_start_of_next(run_id, incarnation, now),
             None => incarnation.latest_start,
         })
     }

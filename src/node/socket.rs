@@ -24,7 +24,7 @@ pub(super) async fn resolve(address: &Address, context: &Context) -> io::Result<
     let Some((host, port)) = address.host() else {
         return Ok(Vec::new());
     };
-    if let Some(ip) = address.ip().or(host.parse().ok()) {
+    if let Some(ip) = address.resolved_ip().or(host.parse().ok()) {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
 

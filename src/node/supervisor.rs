@@ -158,12 +158,12 @@ impl Node {
         }
     }
 
-    /// Checks in with a new primary that is waiting for this client, so that locks can resume.
+    /// Lets the next refresh check in with a new primary that is waiting for this client, so that
+    /// locks can resume. That is allowed only once the primary has all the client's votes and places.
     ///
-    /// `reclaimed` gets the session's id. It returns `None` until that server has all the client's
-    /// votes and places, and then the node's highest counter, above which new fencing tokens must
-    /// lie.
-    pub(crate) fn check_in(&self, reclaimed: impl FnOnce(u64) -> Option<u64>) {
+    /// `reclaimed(session_id)` says whether it has. If so, it returns the highest counter that the
+    /// client has seen on this node, because new fencing tokens must lie above that.
+    pub(crate) fn allow_check_in(&self, reclaimed: impl FnOnce(u64) -> Option<u64>) {
         let state = self.state.borrow();
         let Ok(primary) = state.live() else {
             return;

@@ -537,7 +537,7 @@ impl Address {
     }
 
     /// The address to dial instead of looking the host name up.
-    pub(super) fn ip(&self) -> Option<IpAddr> {
+    pub(super) fn resolved_ip(&self) -> Option<IpAddr> {
         self.ip
     }
 

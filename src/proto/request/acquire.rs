@@ -42,7 +42,7 @@ impl Request {
 
         let gives_up_at = self.gives_up_at(limit, cx);
         let is_out_of_time = gives_up_at <= cx.now;
-        let obstacles = self.tally(|node| self.obstacle(node, cx));
+        let obstacles = self.tally(|node| self.verdict_of(node, cx));
         if self.is_hopeless(&obstacles, is_out_of_time, cx) {
             return Step::fail(CallFailure::NoQuorum(obstacles));
         }
@@ -75,33 +75,42 @@ impl Request {
 
     /// Whether a node can help to grant this request, and if not, why. The verdicts decide whether
     /// waiting is hopeless, and which nodes an error names.
-    ///
-    /// A node that queues the request behind another one works as it should, and so agrees. A
-    /// node's grace counts as a failure only if the grace is what holds the request up.
-    fn obstacle(&self, node: NodeIndex, cx: Cx<'_>) -> Verdict {
+    fn verdict_of(&self, node: NodeIndex, cx: Cx<'_>) -> Verdict {
         if let Some(cause) = self.failure(node, cx) {
             return Verdict::Fails(cause.clone());
         }
+        if let Some(grace) = cx.nodes.grace(node, cx.now)
+            && self.is_held_up_by_grace(node, cx)
+        {
+            return Verdict::Fails(grace);
+        }
 
-        let vote = &self.votes[node];
-        let (is_held_up_by_grace, otherwise) = match vote.standing() {
-            // While a quorum is in its grace, the request ahead cannot have the lock either.
-            Standing::Waiting { .. } => (cx.nodes.is_paused(cx.now), Verdict::Agrees),
-            // The request has left the queue for a while, and has asked for no vote.
-            Standing::Released { .. } => (false, Verdict::Agrees),
+        match self.votes[node].standing() {
             // One more command must raise the node's counter to the ticket or the token (R9).
-            Standing::Voted { counter, .. } if *counter < self.floor(cx.now) => {
-                (!vote.is_valid(cx.now), Verdict::Open)
+            Standing::Voted { counter, .. } if *counter < self.floor(cx.now) => Verdict::Open,
+            // A node that has queued the request, or let it go, works as it should.
+            Standing::Voted { .. } | Standing::Waiting { .. } | Standing::Released { .. } => {
+                Verdict::Agrees
             }
-            Standing::Voted { .. } => (!vote.is_valid(cx.now), Verdict::Agrees),
-            // The node has not replied yet. A try fails as soon as too many nodes do, so it waits
-            // for the reply before it blames the grace.
-            _ => (!self.is_try, Verdict::Open),
-        };
+            // The reply to the next command will tell.
+            _ => Verdict::Open,
+        }
+    }
 
-        match cx.nodes.grace(node, cx.now) {
-            Some(grace) if is_held_up_by_grace => Verdict::Fails(grace),
-            _ => otherwise,
+    /// Whether a node that is in its grace keeps the request from being granted. Only then may an
+    /// error blame the grace.
+    fn is_held_up_by_grace(&self, node: NodeIndex, cx: Cx<'_>) -> bool {
+        let vote = &self.votes[node];
+        match vote.standing() {
+            // A vote that was first cast during the grace is not valid.
+            Standing::Voted { .. } => !vote.is_valid(cx.now),
+            // While a quorum is in its grace, the request ahead cannot have the lock either.
+            Standing::Waiting { .. } => cx.nodes.is_paused(cx.now),
+            // The request has left the queue for a while, and has asked for no vote.
+            Standing::Released { .. } => false,
+            // A try fails as soon as too many nodes do, so it waits for the node's next reply
+            // before it blames the grace.
+            _ => !self.is_try,
         }
     }
 

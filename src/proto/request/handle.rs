@@ -195,11 +195,14 @@ impl Request {
         let Some(lease) = self.lease_mut() else {
             return;
         };
+        if !lease.auto_extend {
+            return;
+        }
 
-        // Each node's reply may advance the validity slightly. An advance of half an interval shows
-        // that a quorum has replied.
+        // Late replies to the same renewal move the lease's end only slightly, whereas a new
+        // renewal moves it by about one interval.
         let least_advance = cx.timing.refresh(lease.ttl) / 2;
-        if !lease.auto_extend || new_end < lease.renewed_until.plus(least_advance) {
+        if new_end < lease.renewed_until.plus(least_advance) {
             return;
         }
 

@@ -45,8 +45,11 @@ impl Request {
 
         lease.has_guard = true;
         lease.auto_extend = hold.auto_extend;
-        lease.keep_for(lease.ttl.max(hold.min_hold), now);
         lease.max_hold_end = hold.max_hold.map(|max_hold| now.plus(max_hold));
+
+        // Even without renewals, the nodes must keep the key for a full ttl from now. They must
+        // keep it for the `min_hold` too, in case this process dies.
+        lease.keep_for(lease.ttl.max(hold.min_hold), now);
 
         // From now on, a release leaves the lock taken for the rest of the `min_hold`.
         self.taken_until = (!hold.min_hold.is_zero()).then(|| now.plus(hold.min_hold));

@@ -134,6 +134,7 @@ impl Request {
 
     /// What the next command to a node does. A waiter asks for the vote, or gives it back if an
     /// earlier waiter needs it. A holder prolongs its vote, or takes it again if it is missing.
+    /// A request that has ended, or that lets others pass for a while, releases what it has.
     pub(super) fn op(&self, node: NodeIndex) -> Op {
         let standing = self.votes[node].standing();
         match &self.phase {

@@ -235,7 +235,7 @@ impl Checker<'_> {
             )));
         }
 
-        // The remaining checks are for strings alone.
+        // Locks and counters are strings, and the crate gives each of them an expiry.
         if found_type != "string" {
             return Ok(None);
         }
