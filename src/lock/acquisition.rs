@@ -197,6 +197,9 @@ impl Acquisition {
                 return Ok(self.make_guard(token, leases));
             }
 
+            // An unfinished wait for the `min_hold` shares the old leases. It would keep them
+            // alive, and the call would then queue behind itself.
+            self.storing_hold = None;
             self.held.clear();
             if !self.may_restart() {
                 return Err(self.out_of_time(&Cause::NoLease));

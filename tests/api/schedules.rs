@@ -5,7 +5,7 @@ use redlock_fifo::{
     FifoRedlock, LockRequest,
     testing::{MemoryDeployment, Topology},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::rig::{TTL, assert_invalid, client, millis, secs};
 
@@ -153,7 +153,7 @@ async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
 
     for limit in (50..400).step_by(25) {
         let request = redlock.lock(format!("r{limit}"), TTL).min_hold(secs(3600));
-        let has_guard = tokio::time::timeout(millis(limit), request).await.is_ok();
+        let has_guard = timeout(millis(limit), request).await.is_ok();
         sleep(secs(1)).await;
         assert_eq!(
             redlock
@@ -232,8 +232,30 @@ async fn c2_a_ticket_gets_its_min_hold_although_each_wait_is_cancelled() {
         .wait_timeout(secs(5));
     let mut ticket = request.enqueue().await.unwrap();
     loop {
-        if let Ok(outcome) = tokio::time::timeout(millis(1), ticket.acquire()).await {
+        if let Ok(outcome) = timeout(millis(1), ticket.acquire()).await {
             return assert!(outcome.unwrap().is_held());
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c5_a_ticket_that_loses_a_name_between_two_polls_does_not_wait_for_itself() {
+    for polled_for in (10..).step_by(10).map(millis) {
+        let memory = MemoryDeployment::new(1);
+        let redlock = client(&memory).await;
+        memory.server(0).set_latency(millis(20));
+        let request = redlock.lock_all(["a", "b"], TTL).min_hold(2 * TTL);
+        let mut ticket = request.wait_forever().enqueue().await.unwrap();
+
+        if timeout(polled_for, ticket.acquire()).await.is_ok() {
+            return;
+        }
+        redlock.lose_lease("a");
+
+        let outcome = timeout(10 * TTL, ticket.acquire()).await;
+        assert!(
+            matches!(outcome, Ok(Ok(_))),
+            "after {polled_for:?}: {outcome:?}"
+        );
     }
 }
