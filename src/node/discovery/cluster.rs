@@ -1,5 +1,9 @@
 //! The look-up in a cluster: the primary is the server that a majority of the shards names as the
 //! owner of the node's hash slot.
+//!
+//! The client learns who the shards are from the cluster itself, and a single member may be wrong
+//! about that. So a vote counts only if it comes from a known member, only among members that list
+//! each other as primaries, and against the largest number of shards that any of them lists.
 
 use std::sync::{Arc, Mutex};
 
@@ -31,7 +35,7 @@ pub(super) struct Cluster {
     seeds: Vec<Address>,
     slot: HashSlot,
     lines: Lines,
-    /// The topology in the latest reply of any member. Only [`query`](Self::query) writes it.
+    /// The topology that the last successful look-up found.
     last_topology: Mutex<Arc<Topology>>,
 }
 
@@ -41,6 +45,8 @@ struct Topology {
     /// The primary of each shard.
     shards: Vec<Address>,
     replicas: Vec<Address>,
+    /// The ids of the primaries and the replicas. Empty if the service hides them.
+    member_ids: Vec<String>,
 }
 
 /// A member of the cluster that has replied.
@@ -58,9 +64,10 @@ impl Voter for ClusterVoter {
         &self.id
     }
 
-    /// The voters are the shards that the poll began with.
-    fn known_voters(&self) -> Option<usize> {
-        None
+    /// The cluster may have grown since the client last heard of it. A majority of the old shards
+    /// is then too few.
+    fn known_voters(&self) -> usize {
+        self.topology.shards.len()
     }
 
     /// Whether this member lists `other` as a primary. A shard's address may have passed to a
@@ -97,6 +104,8 @@ impl Cluster {
     /// Finds the primary that serves the node's hash slot.
     pub(super) async fn find(&self) -> Result<Endpoint, Cause> {
         let view = self.owner().await?;
+        *lock(&self.last_topology) = view.voter.topology.clone();
+
         let tag = self.slot.tag.clone();
         Ok(Endpoint::new(view.primary, Some(tag), view.known_as))
     }
@@ -106,71 +115,87 @@ impl Cluster {
         // Usually the shards are still those of the last look-up.
         let known = self.last_topology();
         if known.shards.len() >= LEAST_SHARDS
-            && let Ok(view) = self.poll_shards(&known.shards).await
+            && let Ok(view) = self.poll_shards(&known).await
         {
             return Ok(view);
         }
 
         // Otherwise one member must tell who the shards are now.
-        let view = self.ask_seeds().await?;
-        let shards = &view.voter.topology.shards;
-        if shards.len() < LEAST_SHARDS {
+        let mut view = self.ask_seeds(&known).await?;
+
+        // A member that has just joined knows only some of the shards, so the primary must confirm
+        // that the cluster is really too small for a poll.
+        if view.voter.topology.shards.len() < LEAST_SHARDS {
+            view = self
+                .ask_member(Role::Primary, &view.primary, &view.voter.topology)
+                .await?;
+        }
+        if view.voter.topology.shards.len() < LEAST_SHARDS {
             return Ok(view);
         }
-        self.poll_shards(shards).await
+
+        self.poll_shards(&view.voter.topology).await
     }
 
-    /// The view that a majority of `shards` supports.
-    async fn poll_shards(&self, shards: &[Address]) -> Result<View<ClusterVoter>, Cause> {
-        let queries = shards.iter().map(|shard| self.ask_shard(shard));
+    /// The view that a majority of the shards in `topology` supports.
+    async fn poll_shards(&self, topology: &Topology) -> Result<View<ClusterVoter>, Cause> {
+        let role = Role::Shard;
+        let shards = &topology.shards;
+        let queries = shards
+            .iter()
+            .map(|shard| self.ask_member(role, shard, topology));
+
         let mut poll = Poll::new(shards.len());
         let majority = poll.majority(queries).await;
-
-        let role = Role::Shard;
         majority.ok_or_else(|| poll.failure(|first| Down::NoMajority { role, first }))
     }
 
-    /// The view of the first seed that replies. If all seeds have stopped, any known member may
+    /// The view of the first seed that replies. If all seeds have stopped, any `known` member may
     /// reply instead.
-    async fn ask_seeds(&self) -> Result<View<ClusterVoter>, Cause> {
+    async fn ask_seeds(&self, known: &Topology) -> Result<View<ClusterVoter>, Cause> {
         // A seed may be a name that has moved to another member, so query it over a new connection.
         for seed in &self.seeds {
             self.lines.hang_up(Line::first(seed));
         }
 
-        match self.first_view(&self.seeds).await {
+        match first_view(self.seeds.iter().map(|seed| self.ask(seed))).await {
             // A seed that is only cut off may still be the primary for other clients. A seed that
             // refuses connections has stopped, and cannot be.
             Err(Cause::ConnectionRefused) => {
-                let known = self.last_topology();
-                let members = [known.shards.as_slice(), &known.replicas].concat();
-                self.first_view(&members).await
+                let members = known.shards.iter().chain(&known.replicas);
+                first_view(members.map(|member| self.ask_known(member, known))).await
             }
             outcome => outcome,
         }
     }
 
-    /// The view of the first of `members` that replies. Fails with [`Cause::ConnectionRefused`]
-    /// only if all members refuse the connection.
-    async fn first_view(&self, members: &[Address]) -> Result<View<ClusterVoter>, Cause> {
-        let queries = members.iter().map(|member| self.ask(member));
-        let mut queries: FuturesUnordered<_> = queries.collect();
-
-        let mut failure = Cause::ConnectionRefused;
-        while let Some(reply) = queries.next().await {
-            match reply {
-                Ok(view) => return Ok(view),
-                Err(Cause::ConnectionRefused) => {}
-                Err(error) => failure = error,
-            }
-        }
-        Err(failure)
+    /// Like [`ask_known`](Self::ask_known), but an error names the member and its `role`.
+    async fn ask_member(
+        &self,
+        role: Role,
+        address: &Address,
+        topology: &Topology,
+    ) -> Result<View<ClusterVoter>, Cause> {
+        let reply = self.ask_known(address, topology).await;
+        reply.map_err(|cause| error::at(role, address.server(), cause))
     }
 
-    /// Like [`ask`](Self::ask), but names the shard in an error.
-    async fn ask_shard(&self, shard: &Address) -> Result<View<ClusterVoter>, Cause> {
-        let reply = self.ask(shard).await;
-        reply.map_err(|cause| error::at(Role::Shard, shard.server(), cause))
+    /// The view of the server at one of the addresses in `topology`, provided that it is one of the
+    /// members there. The address may have passed to a server of another cluster, and a client
+    /// that followed that server would take its locks in the wrong cluster.
+    async fn ask_known(
+        &self,
+        address: &Address,
+        topology: &Topology,
+    ) -> Result<View<ClusterVoter>, Cause> {
+        let view = self.ask(address).await?;
+
+        let member_ids = &topology.member_ids;
+        if !member_ids.is_empty() && !member_ids.contains(&view.voter.id) {
+            self.lines.hang_up(Line::first(address));
+            return Err(Down::AnotherProcess.into());
+        }
+        Ok(view)
     }
 
     /// The view of the member at `address`. After a failure, this hangs up.
@@ -183,8 +208,7 @@ impl Cluster {
         reply
     }
 
-    /// Queries the member on `line`, and parses its replies. Keeps the member's topology for later
-    /// look-ups, whether or not this one succeeds.
+    /// Queries the member on `line`, and parses its replies.
     async fn query(&self, line: Line<'_>) -> Result<View<ClusterVoter>, Cause> {
         let [slots, own_id] = self.lines.query(line, queries()).await?;
         let slots = slots?;
@@ -198,7 +222,6 @@ impl Cluster {
             seeds: &self.seeds,
         };
         let topology = Arc::new(source.topology(&shards));
-        *lock(&self.last_topology) = topology.clone();
 
         let primary = source.address_of(&owner).ok_or(Cause::Garbled)?;
         let known_as = KnownAs {
@@ -219,6 +242,25 @@ impl Cluster {
     }
 }
 
+/// The view of the first of `queries` that succeeds. Fails with [`Cause::ConnectionRefused`] only if
+/// all of them fail that way.
+async fn first_view<F>(queries: impl Iterator<Item = F>) -> Result<View<ClusterVoter>, Cause>
+where
+    F: Future<Output = Result<View<ClusterVoter>, Cause>>,
+{
+    let mut queries: FuturesUnordered<F> = queries.collect();
+
+    let mut failure = Cause::ConnectionRefused;
+    while let Some(reply) = queries.next().await {
+        match reply {
+            Ok(view) => return Ok(view),
+            Err(Cause::ConnectionRefused) => {}
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
 /// The member that a reply to `CLUSTER SLOTS` came from. The addresses in the reply depend on it.
 struct Source<'a> {
     /// The address at which the client has reached the member.
@@ -231,7 +273,16 @@ impl Source<'_> {
     /// The addresses of all members in `shards`, except for those that are not valid.
     fn topology(&self, shards: &Shards<'_>) -> Topology {
         let address_of = |member| self.address_of(member);
+
+        // The ids are of use only if members say which one is theirs.
+        let mut member_ids = Vec::new();
+        if self.id.is_some() {
+            let members = shards.primaries.iter().chain(&shards.replicas);
+            member_ids.extend(members.filter_map(|member| member.id.map(str::to_owned)));
+        }
+
         Topology {
+            member_ids,
             shards: shards.primaries.iter().filter_map(address_of).collect(),
             replicas: shards.replicas.iter().filter_map(address_of).collect(),
         }
@@ -270,13 +321,13 @@ fn queries() -> [Query; 2] {
     ]
 }
 
-/// Parses the reply to `CLUSTER MYID`. Some services lack this command, so only a missing
-/// permission is an error.
+/// Parses the reply to `CLUSTER MYID`, which some services lack. Any other failure is an error, or
+/// else a member that is only loading its data would vote without showing who it is.
 fn parse_own_id(reply: &Result<Value, Cause>) -> Result<Option<&str>, Cause> {
     match reply {
         Ok(id) => Ok(codec::text(id)),
-        Err(cause @ Cause::WrongServer(WrongServer::MissingRights(_))) => Err(cause.clone()),
-        Err(_) => Ok(None),
+        Err(Cause::WrongServer(WrongServer::Unsupported(_))) => Ok(None),
+        Err(cause) => Err(cause.clone()),
     }
 }
 

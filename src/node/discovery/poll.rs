@@ -23,8 +23,8 @@ pub(super) trait Voter: Clone {
     /// Identifies the voter, which counts once however many connections lead to it.
     fn id(&self) -> &str;
 
-    /// How many voters exist according to this one, if its word can raise the poll's count.
-    fn known_voters(&self) -> Option<usize>;
+    /// How many voters exist according to this one.
+    fn known_voters(&self) -> usize;
 
     /// Whether this voter takes `other` for a voter, too.
     fn accepts_voter(&self, other: &Self) -> bool;
@@ -113,9 +113,7 @@ impl<V: Voter> Poll<V> {
             }
         };
 
-        if let Some(known_voters) = view.voter.known_voters() {
-            self.voter_count = self.voter_count.max(known_voters);
-        }
+        self.voter_count = self.voter_count.max(view.voter.known_voters());
 
         let id = view.voter.id().to_owned();
         let replaced = self.views.insert(id, view);

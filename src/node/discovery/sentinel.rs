@@ -56,8 +56,8 @@ impl Voter for Sentinel<'_> {
         &self.id
     }
 
-    fn known_voters(&self) -> Option<usize> {
-        Some(self.known_sentinels)
+    fn known_voters(&self) -> usize {
+        self.known_sentinels
     }
 
     /// Every sentinel that watches the service is a voter.

@@ -9,8 +9,9 @@ use crate::{
     FifoRedlock,
     testing::{
         MemoryDeployment, Topology,
+        deployment::Deployment,
         resp::bulk,
-        server::{SERVICE, host_name},
+        server::{SERVICE, Shard, host_name},
     },
 };
 
@@ -318,4 +319,99 @@ async fn s9_a_replica_at_the_address_of_a_shard_does_not_vote_for_it() {
     let error = client.connect().await.unwrap_err().to_string();
 
     assert!(error.contains("no majority of the shards"), "{error}");
+}
+
+/// Redis 7.2 lists the hash slots while it is loading its data, but does not give its id.
+#[tokio::test(start_paused = true)]
+async fn s9_a_member_that_is_loading_does_not_vote() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    let replica_of_first_shard = 3;
+    point(&cluster, "memory-1", replica_of_first_shard);
+    cluster.server(2).stop();
+    tap(&cluster, move |_, exchange, reply| {
+        if exchange.server == replica_of_first_shard && exchange.words == ["CLUSTER", "MYID"] {
+            *reply = Err("LOADING Redis is loading the dataset in memory".to_owned());
+        }
+    });
+
+    let client = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}");
+    let error = client.connect().await.unwrap_err().to_string();
+
+    assert!(error.contains("no majority of the shards"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_lacks_member_ids_grants_locks() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    tap(&cluster, |_, exchange, reply| {
+        if exchange.words == ["CLUSTER", "MYID"] {
+            *reply = Err("ERR unknown subcommand".to_owned());
+        }
+    });
+
+    let client = super::connect(&cluster).await;
+
+    assert!(client.lock("r", TTL).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn s9_a_seed_that_knows_only_one_shard_does_not_spare_the_poll() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    cluster.network.state().fleet.servers[3].view.truncate(1);
+    cluster.server(1).stop();
+    cluster.server(2).stop();
+
+    let client = builder(&cluster, 0, &["memory-3"]).key_prefix("{b}");
+    let error = client.connect().await.unwrap_err().to_string();
+
+    assert!(error.contains("no majority of the shards"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn s9_two_of_three_known_shards_are_no_majority_once_there_are_five() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    let client = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}");
+    let client = client.connect().await.unwrap();
+    drop(client.lock("r", TTL).await.unwrap());
+
+    // While no look-up can succeed, two shards are added. The client can reach neither of them.
+    for server in [1, 2] {
+        cluster.server(server).pause();
+    }
+    sleep(secs(5)).await;
+    for server in &mut cluster.network.state().fleet.servers {
+        let new_shards = [4, 5].map(|primary| Shard {
+            primary,
+            slots: 1..1,
+            epoch: 0,
+        });
+        server.view.extend(new_shards);
+    }
+    for server in [4, 5] {
+        cluster.server(server).stop();
+    }
+    cluster.server(1).resume();
+
+    let outcome = client.lock("r", TTL).wait_timeout(secs(60)).await;
+    assert!(outcome.is_err(), "{outcome:?}");
+}
+
+/// As when the IP addresses of stopped pods pass to those of another cluster.
+#[tokio::test(start_paused = true)]
+async fn s1_a_client_does_not_follow_a_known_address_into_another_cluster() {
+    for reused_addresses in 1..=2 {
+        let cluster = MemoryDeployment::replicated(Topology::Cluster);
+        let client = builder(&cluster, 0, &["memory-0"]).connect().await.unwrap();
+
+        for server in cluster.servers() {
+            server.stop();
+        }
+        let other = Deployment::start(&mut cluster.network.state(), Topology::Cluster, 0);
+        for shard in 1..=reused_addresses {
+            point(&cluster, &host_name(shard), other.shards[shard].primary);
+        }
+
+        let outcome = client.lock("r", TTL).wait_timeout(4 * GRACE).await;
+        assert!(outcome.is_err(), "{reused_addresses}: {outcome:?}");
+    }
 }

@@ -472,7 +472,8 @@ impl Group {
     ///
     /// For that client, the address of the next shard's primary now leads to one of the two
     /// servers that it still reaches, as when a pod's IP address is reused. The client must not
-    /// count that server as a second shard.
+    /// count that server as a second shard. The replica may also have forgotten the other shards,
+    /// like a member that has just joined.
     pub(super) fn strand_in_cluster(&self, world: &mut World, client: usize, lasts: Ms) {
         let shard = self.busy_shard(world);
         let next_shard = (shard + 1) % self.primaries().len();
@@ -500,12 +501,21 @@ impl Group {
             tell(world, server, shard, &self.shard(shard));
         }
 
+        let [_, replica] = minority;
+        if shard == 0 && world.rng.is(50) {
+            world.network.state().fleet.servers[replica]
+                .view
+                .truncate(1);
+        }
+
         // When the cut heals, the address and the two servers are put right.
         let group = self.clone();
         world.after(lasts, move |world| {
             world.network.state().hosts[client]
                 .names
                 .remove(&host_name(next_primary));
+            let shards = group.truth().deployment.shards.clone();
+            world.network.state().fleet.servers[replica].view = shards;
             for server in minority {
                 world.reset(client, server);
                 group.follow_primary(world, server);
