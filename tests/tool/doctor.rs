@@ -446,7 +446,7 @@ async fn clients_that_disagree_are_found() {
     let elsewhere = connect(odd(unhurried().nodes([other_database]))).await;
     let expected = [
         "note clients: but 8s here",
-        "note clients: another key_prefix is used by 1 connection",
+        "note clients: another key_prefix is used by 2 connections",
         "warning clients: another database is used",
     ];
 

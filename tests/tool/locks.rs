@@ -3,7 +3,6 @@
 use std::{
     fs::File,
     io::{BufRead, BufReader, Write},
-    path::PathBuf,
     process::{Command, Stdio},
     sync::mpsc,
     thread,
@@ -379,33 +378,30 @@ async fn the_commands_in_the_manual_work() {
     let page = include_str!("../../src/docs/operating.md");
     let quoted = page
         .split('`')
-        .filter(|code| code.starts_with("redlock-fifo "));
-    let lines: Vec<&str> = quoted.filter(|line| line.contains("$NAME")).collect();
-    assert!(lines.len() >= 4, "{lines:?}");
+        .filter_map(|code| code.strip_prefix("redlock-fifo "));
+    let mut commands: Vec<&str> = quoted
+        .filter_map(|code| code.strip_suffix(" NAME"))
+        .collect();
+    // `doctor` reports on the servers, and has tests of its own.
+    commands.retain(|command| *command != "doctor");
+    assert!(commands.len() >= 4, "{commands:?}");
 
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
-    let _guard = web
-        .lock("a b", Duration::from_secs(60))
-        .await
-        .expect("free");
-    let program = PathBuf::from(env!("CARGO_BIN_EXE_redlock-fifo"));
 
-    for line in lines {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("PATH=$FOLDER:$PATH; {line}")]);
-        shell
-            .env("FOLDER", program.parent().expect("a folder"))
-            .env("NAME", "a b");
+    for (index, command) in commands.into_iter().enumerate() {
+        let name = format!("lock {index}");
+        let _guard = web
+            .lock(&name, Duration::from_secs(60))
+            .await
+            .expect("free");
 
-        let done = shell
-            .env("REDIS_URLS", urls(&servers).join(","))
-            .output()
-            .expect("a shell");
-        let told = String::from_utf8_lossy(&done.stdout);
+        let mut args: Vec<&str> = command.split(' ').collect();
+        args.push(&name);
+        let (told, code) = ask(&servers, &args);
         assert!(
-            done.status.success() && told.starts_with("a b"),
-            "{line}: {told}"
+            code == Some(0) && told.starts_with(&name),
+            "{command}: {told}"
         );
     }
 }
