@@ -76,12 +76,13 @@ impl Backoff {
             return None;
         }
 
-        // Do the same after a short but useful session, because leases may depend on the next one
-        // (L6).
+        // Also reconnect at once if the short session has delivered replies for a while. Renewals
+        // get through in such sessions, and a delay could cost a lease (L6).
         if last_reply > began.plus(USEFUL_AFTER) {
             return None;
         }
 
+        // The server keeps closing new connections, so reconnecting at once would be a busy loop.
         Some(doubled(self.short_lived).min(LONGEST_DELAY))
     }
 

@@ -17,6 +17,7 @@ const MAX_CODE: usize = 32;
 
 /// Classifies a failed call.
 pub(super) fn failure(error: &RedisError) -> Cause {
+    // A full server has no error code of its own, so only its text shows the cause.
     if is_full(error) {
         return Down::TooManyClients.into();
     }
@@ -66,7 +67,8 @@ pub(super) fn no_connection(error: &RedisError) -> Cause {
         return Cause::ConnectionRefused;
     }
 
-    // This is the operating system's text about an address. It does not contain the login.
+    // The operating system's text is about an address and never contains the login, so it is safe
+    // to show. A connection that the server has closed gets a more helpful message below.
     if error.is_io_error() && !is_closed(error) {
         return Down::Io(error.to_string()).into();
     }
@@ -124,14 +126,16 @@ pub(super) fn spans_shards(error: &RedisError) -> bool {
     error.to_string().to_ascii_uppercase().contains("CROSSSLOT")
 }
 
-/// Whether the server refuses `HELLO` or `SUBSCRIBE` for good. A timeout, a broken connection and
-/// an error such as `BUSY` may be transient, so they must not leave the client polling.
+/// Whether the server refuses `HELLO` or `SUBSCRIBE` for good, so that the client must do without
+/// pushes, and poll. A timeout, a broken connection and an error such as `BUSY` may pass, and must
+/// not leave the client polling for a whole session.
 pub(super) fn refuses_pushes(error: &RedisError) -> bool {
     if error.kind() == ErrorKind::RESP3NotSupported {
         return true;
     }
 
-    // redis-rs reports any refused `SELECT` as `ERR`, but without the server's reply as its source.
+    // A refused `SELECT` says nothing about pushes, but redis-rs reports it as `ERR` too. That
+    // error, however, lacks the server's reply as its source.
     let is_from_server = error.source().is_some();
     // A proxy may reply to `HELLO` with `NOAUTH` even if the password is right.
     let is_refusal = matches!(error.code(), Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH"));
@@ -153,8 +157,9 @@ pub(super) fn not_redis() -> Cause {
     unsupported("this is not a Redis server")
 }
 
-/// Adds the role and the address of the server that failed to `cause`. A wrong server stays a wrong
-/// server, and any other cause becomes an outage.
+/// Adds the role and the address of the server that failed to `cause`. A [`WrongServer`] keeps its
+/// type, so that requests still fail on it at once. Any other cause becomes an outage, which
+/// requests wait through.
 pub(super) fn at(role: Role, server: &str, cause: Cause) -> Cause {
     let server = server.to_owned();
 
@@ -179,11 +184,13 @@ pub(super) fn at(role: Role, server: &str, cause: Cause) -> Cause {
 fn refusal(code: &str, detail: &str) -> Cause {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
-        // The script was just loaded, so a different server must have replied.
+        // Callers load a missing script and retry before they come here. If the script is still
+        // missing, the two commands must have reached different servers.
         "NOSCRIPT" => WrongServer::SeveralServers.into(),
         "ERR" if detail.starts_with("DB index is out of range") => {
             unsupported("the server has no such database")
         }
+        // The server's text is not passed on, so name the command that every call for a lock uses.
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
         "WRONGTYPE" => Cause::NotALock,
         _ => Cause::Refused(sanitized(code).to_owned()),

@@ -66,9 +66,9 @@ pub(super) async fn handshake(
     let received = context.clock.now();
 
     let identity = Identity::of(introduction.server, introduction.replication)?;
-    // Only a connection that was made for a cluster puts a hash tag in front of its keys.
-    let expects_cluster = connection.tag().is_some();
-    if identity.is_in_cluster && !expects_cluster {
+    // In a cluster, all keys need a common hash tag, which only a connection made for a cluster
+    // adds. On this error, the caller connects again and uses the address as the cluster's seed.
+    if identity.is_in_cluster && !connection.is_for_cluster() {
         return Err(WrongServer::InCluster.into());
     }
     if identity.is_replica {
@@ -88,8 +88,9 @@ pub(super) async fn handshake(
     let term = PinnedScript::of(Script::Term, incarnation.id);
     let abilities = check_abilities(connection, context, &identity, &batch, listen).await?;
 
-    // A cluster knows its members by their ids, and sentinels know a server by its run id.
-    let process = if expects_cluster {
+    // Look-ups compare this id with the one that is announced for the primary. A cluster announces
+    // member ids, and sentinels announce run ids.
+    let process = if connection.is_for_cluster() {
         introduction.member_id
     } else {
         identity.run_id.clone()
@@ -162,6 +163,9 @@ struct Introduction {
 /// for every server, and names the connection.
 async fn introduce(connection: &Connection, context: &Context) -> Result<Introduction, Cause> {
     let [record_key, ..] = term_keys(&context.settings.key_prefix);
+
+    // The name shows this client's settings in `CLIENT LIST`. A supplied connection belongs to the
+    // user, and keeps its own name.
     let sets_name = !connection.is_supplied();
 
     let mut commands = vec![
@@ -178,7 +182,7 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
         set_name.arg("SETNAME").arg(&*context.connection_name);
         commands.push(set_name);
     }
-    if connection.tag().is_some() {
+    if connection.is_for_cluster() {
         commands.push(cmd("CLUSTER").arg("MYID").clone());
     }
 
@@ -216,9 +220,11 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
     })
 }
 
-/// The incarnation of a server that reported its `identity` and the time `millis`, between `sent`
+/// Identifies the server's process, and bounds the time of its start, from which the wait after a
+/// restart is counted. The server reported its `identity` and its clock, `millis`, between `sent`
 /// and `received`.
 fn incarnation(identity: &Identity, millis: u64, sent: Time, received: Time) -> Incarnation {
+    // The uptime counts only whole seconds of the server's clock. The fraction narrows it down.
     let into_second = Duration::from_millis(millis % 1000);
 
     // The lowest bit is set because a `PinnedScript` names an unknown incarnation as 0.
@@ -275,7 +281,8 @@ async fn check_abilities(
     batch: &PinnedScript,
     listen: bool,
 ) -> Result<Abilities, Cause> {
-    // The commands go out in this order, so the probe sees the subscription (R4).
+    // The subscription goes out before the probe, which checks that the server counts this client
+    // as a subscriber. If not, scripts would take the client's waiters for dead (R4).
     let (loaded, subscribed, heard, key_access, is_watched) = join5(
         connection.request(&batch.load()),
         subscribe(connection, context, listen),
@@ -297,6 +304,9 @@ async fn check_abilities(
 }
 
 /// Subscribes to the client's channel if `listen` is set. Returns whether the client is subscribed.
+///
+/// Each session subscribes anew. redis-rs could do that after a reconnect, but its resubscription
+/// shifts the replies, so that commands would get each other's.
 async fn subscribe(
     connection: &Connection,
     context: &Context,
@@ -309,8 +319,7 @@ async fn subscribe(
         return Ok(false);
     };
 
-    // redis-rs must not resubscribe automatically, because commands would then get each other's
-    // replies.
+    // A server that refuses subscriptions for good is still usable, because waiters can poll it.
     match multiplexed.clone().subscribe(&*context.channel).await {
         Ok(()) => Ok(true),
         Err(error) if error::refuses_pushes(&error) => Ok(false),
@@ -318,10 +327,12 @@ async fn subscribe(
     }
 }
 
-/// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts
-/// cannot publish to the client.
+/// Runs `handshake.lua`, which tries every command that the scripts use, so that a missing
+/// permission shows now and not halfway through taking a lock. Returns false if scripts cannot
+/// publish to the client.
 async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause> {
-    // One call may carry any names, so these keys have different hash tags.
+    // One script call may carry the locks of many names. Two keys with different hash tags show
+    // whether the service allows that.
     let prefix = &context.settings.key_prefix;
     let uuid = Rng.uuid();
     let [first, second] =
@@ -375,8 +386,9 @@ fn is_command_name(text: &str) -> bool {
     text.len() <= 32 && text.bytes().all(|byte| byte.is_ascii_uppercase())
 }
 
-/// Fails if the user may access a lock's key, but not its queue, whose key begins with a brace. A
-/// user who may access neither may still have access to the real names.
+/// Catches an ACL that allows the keys `~PREFIX*` but not `~{PREFIX*`. A lock's own key then works,
+/// but its queue's key, which begins with a brace, does not. A denial of both is no error, because
+/// the user may be limited to the real names.
 async fn check_key_patterns(connection: &Connection, context: &Context) -> Result<(), Cause> {
     let prefix = &context.settings.key_prefix;
     let Ok(resource) = Resource::lock(prefix, "redlock-fifo-probe") else {
@@ -396,7 +408,8 @@ async fn check_key_patterns(connection: &Connection, context: &Context) -> Resul
     Ok(())
 }
 
-/// Whether sentinels watch the server. Only a server that has had a replica lately is asked.
+/// Whether sentinels watch the server, so that the client can warn if its URL bypasses them. Only a
+/// server that has had a replica lately is asked, because no other can fail over.
 async fn is_watched(connection: &Connection, identity: &Identity) -> bool {
     let replication = identity.replication.as_ref();
     if !replication.is_some_and(|replication| replication.has_backlog) {
@@ -416,11 +429,11 @@ async fn is_watched(connection: &Connection, identity: &Identity) -> bool {
 
 // ---- The name of a connection
 
-/// The name for the connections of a client with these `nodes`, in any order. Node names contain no
-/// credentials.
+/// The name for the connections of a client. It encodes the key prefix, the names of the `nodes` in
+/// any order, and the settings that all clients of a lock must share.
 ///
-/// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST`
-/// shows whether they do.
+/// Clients that differ in these can hold a lock together (S1, S5). `redlock-fifo doctor` finds such
+/// clients by comparing the names in `CLIENT LIST`.
 pub(crate) fn connection_name(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
 

@@ -142,7 +142,7 @@ impl Identity {
     }
 
     /// The earliest time at which the server can have started, if it replied between `sent` and
-    /// `received`.
+    /// `received`. `into_second` is how far into the current wall-clock second it replied.
     pub(super) fn earliest_start(&self, sent: Time, received: Time, into_second: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => {
@@ -150,7 +150,9 @@ impl Identity {
                 let longest_uptime = Duration::from_secs(seconds) + into_second + SECOND;
                 sent.minus(longest_uptime)
             }
+            // A server that hides its uptime counts as just started.
             Uptime::Unreported => received,
+            // The server's clock was set back, so the server may be of any age.
             Uptime::Negative => Time::default(),
         }
     }
@@ -257,6 +259,7 @@ fn number_field<T: FromStr>(info: &str, key: &str) -> Option<T> {
 fn check_version(server: &str) -> Result<(), Cause> {
     let version = field(server, "redis_version").ok_or_else(error::not_redis)?;
 
+    // Valkey began as a fork of Redis 7.2, so each of its versions is recent enough.
     let is_valkey =
         field(server, "valkey_version").is_some() || field(server, "server_name") == Some("valkey");
     let is_recent = parse_version(version).is_some_and(|version| version >= OLDEST);

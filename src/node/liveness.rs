@@ -31,7 +31,8 @@ impl SessionEnd {
         match failure {
             Cause::Broken => Some(Self::Broken),
             Cause::Garbled => Some(Self::Garbled),
-            // Name this cause now, because the next handshake may miss it by chance.
+            // The next handshake would name any other problem of the setup, but may miss this one
+            // by reaching only one of the servers.
             Cause::WrongServer(WrongServer::SeveralServers) => Some(Self::SeveralServers),
             Cause::WrongServer(_) => Some(Self::Unusable),
             _ => None,
@@ -107,7 +108,8 @@ impl Liveness {
         let earlier_timeouts = self.timeouts.fetch_add(1, Ordering::Relaxed);
         let are_too_many = earlier_timeouts >= MAX_TIMEOUTS - 1;
 
-        // Only a call that has waited for the full `node_timeout` ends the session (L6). If no
+        // Only a call that has waited for the full `node_timeout` ends the session. Otherwise a
+        // short lease could cut off a slow server that longer leases still depend on (L6). If no
         // command waits that long, the next heartbeat does.
         let has_waited_in_full = waited + CALL_SETUP >= node_timeout;
         if are_too_many && has_waited_in_full {

@@ -97,7 +97,8 @@ impl NodeLog {
             telemetry::replication_unknown(&self.name);
         }
 
-        // Only a look-up through sentinels gives an epoch.
+        // Only a look-up through sentinels gives an epoch. Without one, the URL is a plain address,
+        // which could lead back to a primary that the sentinels have replaced.
         let bypasses_sentinels = found.is_watched && session.endpoint.epoch().is_none();
         if bypasses_sentinels && !self.has_warned.bypasses_sentinels {
             self.has_warned.bypasses_sentinels = true;
@@ -114,6 +115,7 @@ impl NodeLog {
             .as_ref()
             .is_some_and(Replication::has_peers);
 
+        // With replicas, another process means a failover, which `term` logs.
         if is_another && !has_peers {
             telemetry::restarted(&self.name);
         }
@@ -159,7 +161,9 @@ impl NodeLog {
         self.causes.is_empty() || is_wrong_server || outage >= CONNECT
     }
 
-    /// Logs the failover that began a term, and the end of its pause.
+    /// Logs a failover once, and later the end of the pause in which the new primary grants no
+    /// locks. A *term* is one server's time as the primary. Its state is reported again and again,
+    /// so only changes are logged.
     pub(super) fn term(&mut self, term: &TermState, now: Time) {
         let is_first_report = !self.has_seen_term;
         let is_new_term = self.term_id != term.id;

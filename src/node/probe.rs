@@ -203,6 +203,7 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
     let connection = connection.detach().ok_or_else(supplied_error)?;
     let address = endpoint.address().ok_or_else(supplied_error)?;
 
+    // Behind a load balancer, two clients could each get a lock from a different server.
     expect_one_server(&endpoint, &found.run_id, context).await?;
 
     let replicas = match &found.replication {
@@ -239,6 +240,8 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
         hides_attachments: attachments.is_none(),
         shards: discovery.shard_count(),
         is_group: discovery.is_group(),
+        // Two majorities of the sentinels always overlap. An address or a cluster may go on leading
+        // to the old primary for a while.
         has_lag: !discovery.has_sentinels(),
     })
 }
@@ -355,6 +358,8 @@ async fn log_in(
     let primary = primary.address().ok_or(Cause::Garbled)?;
     let address = primary.at(&replica.host, replica.port);
     let address = address.ok_or(Cause::Garbled)?;
+
+    // The primary may list the replica by IP address, although certificates have host names.
     let endpoint = Endpoint::at(address.certified_as(primary.host_name()));
     let connection = endpoint.open(context).await?;
 

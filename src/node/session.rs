@@ -102,7 +102,11 @@ impl Session {
             return Ok(None);
         };
         let found = handshake::handshake(&connection, context, listens).await?;
+
+        // A supplied connection may reconnect to a process that no handshake has examined.
         connection.tie_to(found.run_id.as_deref())?;
+
+        // The client wanted pushes, but cannot subscribe, or scripts cannot publish to it.
         if found.listens != listens {
             return Ok(None);
         }
@@ -213,6 +217,7 @@ impl Session {
             }
         };
 
+        // The failure of a single command can end the session too, as `READONLY` after a failover.
         for failure in answers.iter().filter_map(codec::failure) {
             self.on_failure(&failure);
         }

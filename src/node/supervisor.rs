@@ -63,8 +63,9 @@ struct NodeState {
 impl Node {
     /// Spawns the supervisor, which connects to the node and stays connected. Needs a runtime.
     ///
-    /// The first attempts of a client's nodes all count as begun at `started`. The test for a new
-    /// deployment compares these times, and must not depend on which task ran first (R5).
+    /// All nodes of a client get the same `started` as the time of their first attempt. Whether new
+    /// servers may skip the restart grace depends on the order of the attempts, and that must not
+    /// be decided by which task happens to run first (R5).
     pub(crate) fn open(
         target: Target,
         context: Context,
@@ -158,11 +159,13 @@ impl Node {
         }
     }
 
-    /// Lets the next refresh check in with a new primary that is waiting for this client, so that
-    /// locks can resume. That is allowed only once the primary has all the client's votes and places.
+    /// Lets the client check in with a new primary that is waiting for it, so that locks can
+    /// resume. The client must first have restored all its locks and places in queues there, or the
+    /// primary could give a held lock away.
     ///
-    /// `reclaimed(session_id)` says whether it has. If so, it returns the highest counter that the
-    /// client has seen on this node, because new fencing tokens must lie above that.
+    /// `reclaimed(session_id)` returns `None` until that is done. Then it returns the highest
+    /// counter that the client has seen on this node, because new fencing tokens must lie above
+    /// that.
     pub(crate) fn allow_check_in(&self, reclaimed: impl FnOnce(u64) -> Option<u64>) {
         let state = self.state.borrow();
         let Ok(primary) = state.live() else {
@@ -313,6 +316,8 @@ impl Supervisor {
                 Ok(primary) => {
                     self.sessions = primary.session.id;
                     let ended = self.serve(primary, &mut member, &backoff, &mut log).await;
+
+                    // A client whose leave was refused is still a member, and reconnects to retry.
                     if ended.cause == SessionEnd::Left && member.is_none() {
                         return;
                     }
@@ -339,6 +344,8 @@ impl Supervisor {
             ..
         } = self;
 
+        // A primary's replies count only for a while after a look-up. The answer may be as old as
+        // the look-up's start, so that time is measured from here.
         let look_up_began = context.clock.now();
         let mut endpoint = discovery.find().await?;
         self.resolve(&mut endpoint).await?;
@@ -349,6 +356,8 @@ impl Supervisor {
         self.claim(&primary)?;
 
         self.task(&primary).join(member).await?;
+
+        // The server has just replied, and the first heartbeat is timed from that.
         primary.session.liveness.heard(context.clock.now());
         Ok(primary)
     }
@@ -457,6 +466,7 @@ impl Supervisor {
         self.known
             .remember_server(index, session, up_since, Time::NEVER);
 
+        // A shutdown watches this flag, and waits until the client is no member any more.
         self.is_member.send_replace(member.is_some());
         if member.is_some() {
             // The node counts as down until the member is admitted. A failover could otherwise
@@ -469,6 +479,7 @@ impl Supervisor {
         *member = self.membership_after(cause, &primary, member.take()).await;
         self.is_member.send_replace(member.is_some());
 
+        // If the failover's task has ended the session, callers do not know that yet.
         session.liveness.lose(cause);
         self.publish_end(cause);
         self.known
@@ -532,6 +543,8 @@ impl Supervisor {
             return;
         }
 
+        // Otherwise heartbeats are rare, because some services bill each command. A failed call or
+        // a health check asks for one sooner.
         tokio::select! {
             biased;
             () = liveness.wants_heartbeat.notified() => {}
@@ -539,9 +552,9 @@ impl Supervisor {
         }
     }
 
-    /// The membership that remains after the session to `primary` has ended for this `cause`. It
-    /// usually survives, so that the client can check in after a failover. It ends if its entry has
-    /// expired, or if the client wants to leave and the server does not refuse that command.
+    /// The membership that remains after the session to `primary` has ended for this `cause`. The
+    /// client usually stays a member, so that it can check in after a failover. The membership ends
+    /// only if the client's entry has expired, or if the server does not refuse the client's leave.
     async fn membership_after(
         &self,
         cause: SessionEnd,

@@ -44,6 +44,7 @@ static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
 /// Validates `settings`. `is_used` is set if any node has a TLS URL.
 pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), BuildError> {
     if is_used {
+        // Build a configuration only to see it fail now, instead of at each attempt to connect.
         let identity = current_identity(settings);
         build(settings.ca.as_deref(), identity.as_ref())?;
         return Ok(());
@@ -61,8 +62,9 @@ pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), Buil
     Ok(())
 }
 
-/// Opens a socket, and makes the handshake. The outer error means that this client has refused the
-/// server, or has got no reply. The inner error is the socket's or the server's.
+/// Opens a socket, and makes the TLS handshake. The outer error means that this client has refused
+/// the server, or has got no reply, and has a message about TLS. The inner error is the socket's or
+/// the server's, and the caller treats it like any other failure to connect.
 pub(super) async fn connect(
     address: &Address,
     resolved: &[SocketAddr],

@@ -251,13 +251,19 @@ impl Connection {
         }
     }
 
+    /// Whether the connection was made for a member of a cluster.
+    pub(super) fn is_for_cluster(&self) -> bool {
+        self.tag().is_some()
+    }
+
     /// The name that `key` has on this server.
     pub(super) fn key(&self, key: &str) -> String {
         format!("{}{key}", self.tag().unwrap_or_default())
     }
 
-    /// Ties the connection to the incarnation that the handshake found. The crate's own connection
-    /// ends with that incarnation anyway.
+    /// Makes a supplied connection accept replies only from the server process whose run id the
+    /// handshake has `found`. Such a connection reconnects silently, so a restart that has lost the
+    /// locks would go unnoticed. The crate's own connection ends with the process anyway.
     pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), Cause> {
         let Self::Supplied { run_id, .. } = self else {
             return Ok(());
@@ -323,6 +329,8 @@ impl Connection {
         }
         let count = pipeline.len();
 
+        // A supplied connection may have reconnected to another server process. Once the handshake
+        // has found a run id, the replies are therefore checked against it.
         let replies = match self.clone() {
             Self::Own {
                 mut multiplexed, ..

@@ -55,7 +55,9 @@ impl Target {
                 let url = group_url("sentinel", sentinels);
                 let name = format!("{url}/{service}/{}", login.db());
 
-                // Clients of one name share their look-ups, so they must need the same majority.
+                // Clients that name a node alike trust each other's look-ups of the primary. A
+                // client that assumes another number of sentinels needs another majority, so its
+                // name must differ.
                 if *least == usual_count(sentinels) {
                     return name;
                 }
@@ -263,7 +265,9 @@ impl<'a> GroupUrl<'a> {
     }
 }
 
-/// How many sentinels exist at least, according to a URL that lists these.
+/// How many sentinels exist at least, according to a `url` that lists these `sentinels`. A look-up
+/// needs a majority of that number, so too low a `sentinel_count` is refused: it would let a
+/// minority name the primary.
 fn least_sentinels(url: &str, sentinels: &[Address]) -> Result<usize, &'static str> {
     let url = parse_redis_url(url).ok_or("its parameters could not be parsed")?;
     let Some((_, count)) = url.query_pairs().find(|(key, _)| key == "sentinel_count") else {
@@ -516,7 +520,9 @@ impl Address {
         host.to_owned()
     }
 
-    /// Lets the certificate of a server that is known by its IP address be for `name` instead.
+    /// Makes TLS expect a certificate for the host `name`, if this address is an IP address.
+    /// Sentinels and clusters announce IP addresses, whereas certificates usually have only host
+    /// names.
     pub(super) fn certified_as(mut self, name: Option<&str>) -> Self {
         let Some(name) = name else {
             return self;
@@ -545,6 +551,7 @@ impl Address {
     fn to_sentinel(&self, url: &str) -> Option<Self> {
         let url = parse_redis_url(url)?;
 
+        // Start from an empty login, because the URL's user and password are the primary's.
         let mut login = RedisConnectionInfo::default();
         for (key, value) in url.query_pairs() {
             match &*key {

@@ -130,8 +130,8 @@ fn refused(values: &[Value], earlier: &Earlier) -> Option<Reply> {
     })
 }
 
-/// Parses the owners of a node's votes. The node lists them in full, or gives the position of an
-/// earlier reply that has the same list.
+/// Parses the list of the requests that have a node's votes. A semaphore's list can be long, so the
+/// node sends it once per call, and later replies give only the position of the first.
 fn owner_list(value: &Value, earlier: &Earlier) -> Option<List> {
     let Value::Int(position) = value else {
         return id_list(value);
@@ -153,7 +153,8 @@ fn id_list(value: &Value) -> Option<List> {
     Some(list.into())
 }
 
-/// Parses one id of a list.
+/// Parses one id of a list. The lists are only compared and weighed, so the id is reduced to a
+/// number and its permits.
 fn listed_id(value: &Value) -> Option<Listed> {
     let Value::BulkString(bytes) = value else {
         return None;

@@ -53,6 +53,8 @@ impl Invocation {
     /// The call of `scripts/batch.lua` that runs `commands`. `deadline` is in milliseconds of the
     /// node's clock, and `nodes` is the number of the client's nodes.
     pub(crate) fn batch(commands: &[Command], deadline: u64, nodes: usize, prefix: &str) -> Self {
+        // Counters supply the fencing tokens. On one node all names share a counter, so that a free
+        // lock leaves no key behind. Several nodes agree sooner with a counter for each name.
         let counters = Counters::for_nodes(nodes);
         let shared_key = (counters != Counters::Own).then(|| shared_counter(prefix));
 
@@ -128,8 +130,8 @@ impl Invocation {
         self
     }
 
-    /// The command for a server that knows the script by `hash`. In a cluster, `tag` goes in front
-    /// of each key.
+    /// The `EVALSHA` command for a server that knows the script by `hash`. In a cluster, `tag` goes
+    /// in front of each key, because a script may use only keys of one hash slot.
     pub(crate) fn encode(&self, hash: &str, tag: Option<&str>) -> Cmd {
         let words = words(&self.words);
         let (keys, arguments) = words.split_at(self.key_count);
@@ -150,13 +152,16 @@ impl Invocation {
     }
 
     /// Splits the script's reply into one answer per command. The reply begins with a reading of
-    /// the node's clock, which is passed to `learn` even if the call was late.
+    /// the node's clock, which is passed to `learn` even if the call was late: a stale reading may
+    /// be why its deadline had passed.
     pub(crate) fn answers(
         &self,
         reply: Value,
         learn: impl FnOnce(u64),
     ) -> Result<Vec<Value>, Cause> {
         let (millis, answers) = envelope(reply).ok_or(Cause::Garbled)?;
+
+        // A script that starts after the call's deadline runs nothing, and returns only the clock.
         let is_late = answers.is_empty();
         if !is_late && answers.len() != self.answer_count {
             return Err(Cause::Garbled);
@@ -233,8 +238,9 @@ pub(crate) fn words(cmd: &Cmd) -> Vec<&[u8]> {
     words
 }
 
-/// The command's name in `batch.lua`. The commands that the fast path in `free.lua` may finish have
-/// names of their own.
+/// The command's name in `batch.lua`. A writer's first request and its plain release have names of
+/// their own, by which the fast path in `free.lua` knows them. That path finishes them cheaply if
+/// nobody else wants the lock.
 fn name_of(command: &Command) -> &'static str {
     let is_writer = command.id.kind() == Kind::Exclusive;
     let is_first_round = command.ticket.is_none() && command.floor == 0;
@@ -252,8 +258,8 @@ fn name_of(command: &Command) -> &'static str {
     }
 }
 
-/// Replaces `text` by the command's numbers. A number that does not apply is written as `-`, or is
-/// left off the end.
+/// Replaces `text` by the command's numbers, separated by spaces. The script reads them by
+/// position, so one that does not apply is written as `-`, or is left off the end.
 fn write_numbers(command: &Command, text: &mut String) {
     let numbers = numbers_of(command);
     let last_used = numbers.iter().rposition(Option::is_some);
@@ -273,6 +279,8 @@ fn write_numbers(command: &Command, text: &mut String) {
 fn numbers_of(command: &Command) -> [Option<u64>; 6] {
     let ttl = as_millis(command.ttl);
     let hint = command.hint;
+
+    // A release takes no place in the queue. Its ttl is the rest of a `min_hold`, usually zero.
     if command.op == Op::Release {
         return [unless_zero(ttl), unless_zero(hint), None, None, None, None];
     }

@@ -38,7 +38,8 @@ pub(in crate::node) fn sentinel_run_id<'a>(
     reply: &'a Value,
     address: (&str, u16),
 ) -> Option<&'a str> {
-    // The sentinel that leads a failover names the new primary before it updates these details.
+    // The sentinel that leads a failover names the new primary before it updates these details. The
+    // run id is then still the old primary's.
     let host = field(reply, "ip")?;
     let port = field(reply, "port")?.parse().ok()?;
     if (host, port) != address {

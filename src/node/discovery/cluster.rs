@@ -110,7 +110,9 @@ impl Cluster {
         Ok(Endpoint::new(view.primary, Some(tag), view.known_as))
     }
 
-    /// The view of a majority of the shards, or of one member if the cluster has too few shards.
+    /// Finds out who owns the node's hash slot. That takes a majority of the shards, because one
+    /// member may be cut off and name a replaced primary. With too few shards for a majority to
+    /// outlast a failure, one member's view has to do.
     async fn owner(&self) -> Result<View<ClusterVoter>, Cause> {
         // Usually the shards are still those of the last look-up.
         let known = self.last_topology();
@@ -231,6 +233,8 @@ impl Cluster {
         let voter = ClusterVoter {
             // Two addresses may lead to one member, which must count once.
             id: own_id.unwrap_or(line.address.server()).to_owned(),
+            // A member that hides its own id cannot be found in the others' lists of primaries, so
+            // its own list is not compared either.
             shard_ids: own_id.and(shard_ids(&shards)),
             topology,
         };
@@ -242,8 +246,9 @@ impl Cluster {
     }
 }
 
-/// The view of the first of `queries` that succeeds. Fails with [`Cause::ConnectionRefused`] only if
-/// all of them fail that way.
+/// The view of the first of `queries` that succeeds. Fails with [`Cause::ConnectionRefused`] only
+/// if all of them fail that way, because the caller takes that as proof that all the servers have
+/// stopped.
 async fn first_view<F>(queries: impl Iterator<Item = F>) -> Result<View<ClusterVoter>, Cause>
 where
     F: Future<Output = Result<View<ClusterVoter>, Cause>>,
@@ -291,7 +296,8 @@ impl Source<'_> {
     /// The address at which to dial a `member` that the source lists; `None` if it is not valid.
     fn address_of(&self, member: &ClusterMember<'_>) -> Option<Address> {
         // A member that has moved may list itself under its old address (Redis issue 4289), so the
-        // address that has just worked is better. But a seed may be a name for all members.
+        // address that has just worked is better. A seed's address is the exception: it may be a
+        // name for all members, and lead to another one next time.
         let is_source = member.id.is_some() && member.id == self.id;
         if is_source && !self.is_seed() {
             return Some(self.address.clone());

@@ -34,12 +34,16 @@ impl<V: Voter> View<V> {
     /// Whether this view counts as a vote for the primary of `other`.
     fn supports(&self, other: &Self) -> bool {
         let is_same_server = self.primary.server() == other.primary.server();
+
+        // Sentinels may choose one server twice, with another primary in between.
         let is_same_epoch = self.known_as.epoch == other.known_as.epoch;
 
         // This voter need not know the primary's process, but must not name another.
         let process = &self.known_as.process;
         let allows_process = process.is_none() || *process == other.known_as.process;
 
+        // In a cluster, a member that has been replaced may still reply, and must not help to make
+        // a majority.
         let accept_each_other =
             self.voter.accepts_voter(&other.voter) && other.voter.accepts_voter(&self.voter);
 
@@ -103,7 +107,7 @@ impl<V: Voter> Poll<V> {
         None
     }
 
-    /// Records one voter's reply.
+    /// Records one voter's reply, or its failure for the error message.
     pub(super) fn add(&mut self, reply: Result<View<V>, Cause>) {
         let view = match reply {
             Ok(view) => view,
@@ -113,8 +117,11 @@ impl<V: Voter> Poll<V> {
             }
         };
 
+        // The client may know only some of the voters, but it needs a majority of all that exist.
         self.voter_count = self.voter_count.max(view.voter.known_voters());
 
+        // Two connections may lead to one voter, which counts once. The repeat is noted, so that
+        // the caller can dial again in the hope of reaching another.
         let id = view.voter.id().to_owned();
         let replaced = self.views.insert(id, view);
         if let Some(earlier) = replaced {
@@ -132,8 +139,9 @@ impl<V: Voter> Poll<V> {
         self.views().filter(|view| view.supports(candidate)).count()
     }
 
-    /// The error for a poll without a majority. Unless that error is a lasting one, `outage` makes
-    /// it from the failure of one voter.
+    /// The error for a poll without a majority. If problems of the setup, such as a wrong password,
+    /// rule a majority out, this is one of those, so that requests fail at once. Otherwise it is
+    /// the `outage`, which gets one voter's failure as an example.
     pub(super) fn failure(&self, outage: impl FnOnce(Option<Box<Cause>>) -> Down) -> Cause {
         let lasting: Vec<_> = self
             .failures

@@ -96,7 +96,8 @@ impl SentinelGroup {
             let majority = poll.majority(queries).await;
 
             if majority.is_some() {
-                // The majority counts only if it holds in a second poll.
+                // A sentinel that has restarted under a new id may have been counted twice, so the
+                // majority must hold in a second poll of the same sentinels.
                 if let Some(view) = self.ask_again(&poll).await {
                     return Ok(Endpoint::new(view.primary, None, view.known_as));
                 }
@@ -140,12 +141,13 @@ impl SentinelGroup {
         let reached = poll.views().len();
         let known = poll.voter_count();
 
-        // Enough sentinels have replied, so they must have disagreed.
+        // Enough sentinels have replied, so they have disagreed, or not confirmed their majority.
         if reached >= Quorum::of(known).size() {
             let role = Role::Sentinel;
             return poll.failure(|first| Down::NoMajority { role, first });
         }
 
+        // The advice differs if the number comes from the URL, and no sentinel has reported more.
         let is_assumed = known <= self.least;
         poll.failure(|first| Down::TooFewSentinels {
             reached,

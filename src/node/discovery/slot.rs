@@ -36,6 +36,7 @@ impl HashSlot {
         let margin = width / 4;
         let middle = (start + margin)..(start + width - margin);
 
+        // A key's slot is a hash of its tag, so try numbered tags until one falls into that range.
         (0..u32::MAX)
             .map(|serial| Self::candidate(prefix, serial))
             .find(|slot| middle.contains(&slot.number))

@@ -455,7 +455,8 @@ impl Member {
             return Duration::ZERO;
         }
 
-        // Only a refresh tells the client that the term has opened early.
+        // Only a refresh tells the client that the term has opened early. That usually happens in
+        // the first seconds, so the client asks often until the takeover delay is over.
         if let Some(takeover) = self.takeover
             && sent_at < takeover.opens.min(takeover.renews_from)
         {

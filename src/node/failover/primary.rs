@@ -98,7 +98,8 @@ impl Primary {
         let session = Session::open(endpoint, id, context, counts_push).await?;
 
         // The sentinels or shards name another process than the one that has answered. A host name
-        // can pass to a new server while the old one goes on serving other clients.
+        // can pass to a new server while the old one goes on serving other clients. Remember this
+        // server, so that the next one counts as its replacement, and sits out a grace.
         if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
             session.liveness.lose(SessionEnd::Moved);
             let started = session.found.incarnation.latest_start;
@@ -269,6 +270,7 @@ impl Primary {
     /// Waits until a successor would have all writes so far: the replicas have acknowledged them,
     /// and none that has left has been promoted (S10). Returns false if the session has failed.
     pub(in crate::node) async fn replicate(&self) -> bool {
+        // Unless it is a member, the client knows of no replica to wait for.
         if self.kind != Kind::Member {
             return true;
         }
@@ -309,6 +311,8 @@ impl Primary {
     /// check.
     pub(in crate::node) async fn heartbeat(&self) {
         let sent_at = self.clock.now();
+
+        // The check reads the server's replicas, or its run id if the server hides those.
         let shows_replication = self.session.found.replication.is_some();
         let section = if shows_replication {
             "replication"

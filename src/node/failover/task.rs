@@ -457,7 +457,10 @@ impl Task<'_> {
             .with("grace", as_millis(server.timing.grace))
             .with("uptime", as_millis(uptime))
             .with("lone_votes", as_millis(lone_votes));
-        if session.connection.tag().is_some() {
+
+        // In a cluster, a hash slot can bring the record along from another shard. The script may
+        // then trust that copy although the replication ids differ.
+        if session.connection.is_for_cluster() {
             call = call.with("is_cluster", 1);
         }
         self.update(&call).await

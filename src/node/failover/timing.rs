@@ -93,6 +93,9 @@ impl TermTiming {
     pub(crate) fn new(settings: &Settings, lag: Duration, is_group: bool) -> Self {
         let timing = &settings.timing;
         let primary_lease = if is_group { GROUP_LEASE } else { ADDRESS_LEASE };
+
+        // Another client's look-up may reach the old primary for `lag` more, and its replies then
+        // count for a primary lease.
         let delay = timing.by_a_slow_clock(primary_lease + lag);
 
         // A reply counts for a primary lease after a refresh, and its vote is valid for at most a
