@@ -124,6 +124,8 @@ impl Settings {
         if !(MIN_TTL..=MAX_WAITER_TTL).contains(&timing.fifo_ephemeral_ttl) {
             return refuse("fifo_ephemeral_ttl", "must be between 100 ms and an hour");
         }
+
+        // Fencing tokens run a little ahead of the clocks, and would fall after a shorter grace.
         if !timing.restart_grace.is_zero() && timing.restart_grace <= MIN_GRACE {
             return refuse("restart_grace", "must be zero or above one second");
         }
@@ -147,6 +149,7 @@ impl Settings {
             }
         }
 
+        // With both delays at zero, a waiter would give up as soon as it had to wait.
         if self.stall_timeout() == Some(Duration::ZERO) {
             let reason = "requires a nonzero retry_delay or fifo_retry_delay";
             return refuse("fifo_retry_count", reason);
@@ -159,6 +162,8 @@ impl Settings {
             return refuse("key_prefix", "leaves no room for a name");
         }
 
+        // In a cluster, braces choose a key's hash slot. A stray one could put the keys of one lock
+        // into different slots, where no script can use them together.
         let has_tag = resource::has_tag(&self.key_prefix);
         if !has_tag && self.key_prefix.contains(['{', '}']) {
             return refuse("key_prefix", "has a brace but no hash tag");

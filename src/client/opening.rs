@@ -30,13 +30,15 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    /// A partition without nodes.
+    /// A partition without nodes. It gets an id of its own, which names the channel on which the
+    /// servers notify its waiters.
     pub(super) fn new(mut settings: Settings, partition: usize, connection_name: &str) -> Self {
         let name = settings.client_name.get_or_insert_with(default_name);
         let id = ClientId::new(Rng.uuid(), name);
         let (inbox, pushes) = Inbox::new();
 
         let context = Context {
+            // `context_of` fills these two in for each node.
             index: 0,
             node: Arc::default(),
             partition,
@@ -108,12 +110,14 @@ impl Opening {
             let has_tried_all = statuses.iter().all(|status| status.attempt.is_some());
             known.update(statuses, now, timing);
 
-            if known.quorum().possible_without(failures.len()) {
+            let has_quorum = known.quorum().possible_without(failures.len());
+            if has_quorum {
                 let others_until = *others_until.get_or_insert(now.plus(timing.node_timeout));
                 let has_waited = has_tried_all || others_until <= now;
 
-                // The other nodes may yet show that this is a new deployment, which needs no
-                // grace (R5).
+                // Servers that have just started grant no locks for a while, unless all of them
+                // prove to be a new deployment. Wait for the nodes that could still show that, or
+                // the first `try_lock` would find the locks paused (R5).
                 let is_decided = has_waited && !known.may_leave_grace(now, timing);
                 if is_decided || limit <= now {
                     return Ok(self.start(known));
@@ -143,7 +147,8 @@ impl Opening {
                 continue;
             };
 
-            // A node that the client is still joining has been reached.
+            // A replicated node counts as down until it has admitted the client, but it has been
+            // reached.
             if status.resumes.is_some() {
                 continue;
             }
@@ -191,6 +196,7 @@ fn default_name() -> String {
     #[cfg(not(unix))]
     let host = std::env::var("COMPUTERNAME").unwrap_or_default();
 
+    // Like a name that the user sets, this one must be short and have no control characters.
     let printable = host.chars().filter(|character| !character.is_control());
     let host: String = printable.take(LONGEST_HOST_NAME).collect();
     format!("{host}:{}", std::process::id())

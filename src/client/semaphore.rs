@@ -111,6 +111,8 @@ impl Semaphore {
     /// permits that [`acquire`](Self::acquire) refuses.
     pub async fn available(&self) -> Result<u32, Error> {
         let table = &self.client.partition_of(&self.name).table;
+
+        // Validate the name and the number of permits as a request for one permit would.
         let kind = Kind::Permit {
             weight: 1,
             limit: self.permits,
