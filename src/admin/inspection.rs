@@ -68,7 +68,8 @@ impl Inspection {
                 });
             }
 
-            // A node lists only the front of a long queue.
+            // A node lists only the front of a long queue. The rest is counted here, and the listed
+            // waiters below.
             view.queue_length += report.waiting.saturating_sub(report.queue.len() as u64);
 
             // Ticket 0 is not a waiter but the holder, queued to regain a vote that the node lost.
@@ -97,6 +98,7 @@ impl Inspection {
         let holders = merge_holders(&views, quorum);
         let waiters = merge_waiters(&views, &holders);
 
+        // Waiters beyond the lists cannot be matched by id, so take the largest count of any node.
         let unlisted = views.iter().map(|view| view.unlisted_waiters()).max();
         let queue_length = waiters.len() as u64 + unlisted.unwrap_or(0);
         Self {
@@ -121,11 +123,13 @@ fn merge_holders(views: &[&Inspection], quorum: Quorum) -> Vec<RequestInfo> {
     for votes in votes.chunk_by(|one, other| one.id == other.id) {
         let needed = match votes[0].mode() {
             Mode::Exclusive | Mode::Shared => quorum.size(),
-            // A permit may be held unless a quorum lacks it.
+            // A semaphore counts a request as a holder unless a quorum of the replies lacks that
+            // request, so the same rule applies here.
             Mode::Permits { .. } => views.len().saturating_sub(quorum.size()) + 1,
         };
 
-        // The longest votes come first, and the lease lasts as long as the last one that it needs.
+        // A request with enough votes is a holder. Its votes are sorted longest first, so the last
+        // one that it needs shows how long its lease lasts.
         if let Some(&vote) = votes.get(needed - 1) {
             holders.push(vote.clone());
         }

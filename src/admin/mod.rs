@@ -274,6 +274,9 @@ impl Watcher {
 
             let inspection = self.admin.inspect(&self.name).await;
             let holders = inspection.map(Inspection::into_holders);
+
+            // An outage counts as a state of its own, so it is reported once and the stream goes
+            // on. Any other error would only repeat, and ends the stream.
             let seen = match &holders {
                 Ok(holders) => {
                     Seen::HolderIds(holders.iter().map(|holder| holder.id().into()).collect())

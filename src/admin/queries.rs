@@ -95,6 +95,7 @@ pub(super) async fn revoke(
     let call = Invocation::revoke(resource, id, at_once);
     let answers = ask_all(table, |node| node.ask(call.clone(), codec::revoked)).await?;
 
+    // Here a reply is not enough: a node agrees only if the holder had its vote.
     let mut tally = tally(&answers);
     tally.agreed = answers.iter().filter(|answer| **answer == Ok(true)).count();
 
