@@ -25,6 +25,7 @@ pub(crate) struct CallSpan {
 }
 
 impl CallSpan {
+    /// Opens the span of the method `call`. Its fencing token is filled in if the call succeeds.
     pub(crate) fn new(
         call: &'static str,
         names: &[String],
@@ -81,7 +82,7 @@ impl CallSpan {
         outcome
     }
 
-    /// Counts a call that ended without a guard, unless the caller's own arguments were at fault.
+    /// Counts a call that ended without a guard, in the metric of refusals.
     fn count_refusal(&self, error: &ErrorKind) {
         let reason = match error {
             ErrorKind::TimedOut { .. } => "timed_out",
@@ -89,12 +90,15 @@ impl CallSpan {
             ErrorKind::NoQuorum { .. } => "no_quorum",
             ErrorKind::ShutDown => "shut_down",
             ErrorKind::Stopped => "stopped",
+            // An invalid argument is the caller's own fault, and no call for a lock has the other
+            // kinds.
             _ => return,
         };
         Meter::of(self.kind).count(meter::REFUSALS, 1, Some(("reason", reason)));
     }
 
-    /// Logs a call that ended without a guard. A busy lock is normal, but an outage gets a warning.
+    /// Logs a call that ended without a guard. A busy lock is normal, but an outage gets a warning,
+    /// at most once a minute because it fails every call.
     fn log_refusal(&self, error: &Error) {
         let lock = error.name();
         let error = error.kind();
@@ -102,6 +106,7 @@ impl CallSpan {
         if matches!(error, ErrorKind::NoQuorum { .. })
             && let Some(suppressed) = self.limits.unanswered.pass(self.clock.now())
         {
+            // The next lock that is acquired then logs that the trouble is over.
             self.limits.note_failure();
             let help = "`error` gives the cause, and health() the present state; a scheduled job \
                         can use wait_for_servers";

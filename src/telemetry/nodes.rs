@@ -92,8 +92,9 @@ pub(crate) fn node_known(node: &str) {
 pub(crate) struct Connected(Arc<str>);
 
 impl Connected {
-    /// `after` is the length of the preceding outage, if any, and is logged at INFO if `is_news` is
-    /// set.
+    /// Counts and logs a new connection. `after` is the length of the preceding outage, if any. The
+    /// end of an outage is logged at INFO, unless `is_news` is off because the connection keeps
+    /// breaking.
     pub(crate) fn new(
         node: Arc<str>,
         session: u64,

@@ -139,6 +139,7 @@ impl Reporter<'_> {
         log!(debug, self, position, "in the queue");
     }
 
+    /// Records the wait and the new holder. After a logged outage or pause, also logs its end.
     fn acquired(&self, fencing_token: u64, wait: Duration) {
         let ends_trouble = self.limits.note_success();
         if ends_trouble {
@@ -147,6 +148,8 @@ impl Reporter<'_> {
 
         self.observe_end(meter::WAIT, wait, "acquired");
         self.meter.change(meter::HOLDERS, 1);
+
+        // Only a request that has had to wait reports a ticket.
         let has_queued = self.subject.ticket.is_some();
         if has_queued {
             self.meter.count(meter::HANDOFFS, 1, None);
@@ -171,6 +174,7 @@ impl Reporter<'_> {
         log!(debug, self, fencing_token, held_ms, "lock released");
     }
 
+    /// Records the end of a lease, and warns, because the holder's work was no longer protected.
     fn lost(&self, token: u64, held: Duration, why: LeaseLost, overdue: Duration, faults: &str) {
         self.observe_end(meter::HOLD, held, "lost");
         self.meter.change(meter::HOLDERS, -1);
@@ -209,6 +213,8 @@ impl Reporter<'_> {
         log!(debug, self, fencing_token, margin_ms, "lease renewed");
     }
 
+    /// Warns that a lock's key holds another program's value, which blocks the lock. Every request
+    /// for that name meets the key, so the warning is limited to one a minute.
     fn foreign(&self) {
         let Some(suppressed) = self.limits.foreign.pass(self.now) else {
             return;
@@ -229,6 +235,8 @@ impl Reporter<'_> {
         log!(debug, self, "votes are split, giving mine back");
     }
 
+    /// Reports a waiter whose turn was passed on, because its future was not polled for `granted`.
+    /// A blocked runtime does that to many waiters at once, so only one a minute gets a warning.
     fn unpolled(&self, granted: Duration) {
         self.meter.count(meter::UNPOLLED, 1, None);
 
@@ -272,6 +280,8 @@ impl Reporter<'_> {
         }
     }
 
+    /// Warns that a waiter has given up its places for now, because it cannot reach a quorum. An
+    /// outage does that to all waiters, so the warning is limited to one a minute.
     fn cut_off(&self, timeout: Duration, waiter_ttl: Duration) {
         let Some(suppressed) = self.limits.cut_off.pass(self.now) else {
             return;
