@@ -111,7 +111,8 @@ fn choose_holder<'a>(
 
     let holder = match candidates[..] {
         [holder] => holder,
-        // An id may stand for all readers, or for a holder that is not listed.
+        // Pass an unknown `--holder` on as an id, and let the nodes decide: it may stand for all
+        // readers, or for a holder that is not listed.
         [] => return wanted.ok_or("no one holds the lock on a majority of the nodes".to_owned()),
         _ => return Err(ambiguous(&candidates)),
     };

@@ -37,6 +37,8 @@ type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 /// failed.
 pub(super) async fn exercise(builder: Builder, report: &mut Report) {
     let builder = builder.wait_timeout(WAIT);
+
+    // Only invalid settings fail here, and the earlier checks would have refused those.
     let Ok(one) = builder.clone().connect_lazy() else {
         return;
     };

@@ -98,6 +98,7 @@ async fn check_deployment(nodes: &NodeArgs, args: &Doctor) -> Result<Report, Fai
     let scope = Scope {
         nodes,
         names: &args.names,
+        // With fewer than three nodes, all names share one counter, whose key needs checking too.
         shares_counter: node_count < 3,
     };
     let servers = examine_all(probes, &scope, &mut report).await;
@@ -230,6 +231,7 @@ fn check_sentinel_quorum(sentinels: &Sentinels, report: &mut Report) {
 /// Warns of each sentinel that is down, and if the others are only a bare majority.
 fn check_missing_sentinels(sentinels: &Sentinels, report: &mut Report) {
     for cause in &sentinels.failures {
+        // A sentinel with a wrong setup is running, so this advice would not fit.
         let is_down = !matches!(cause, Cause::WrongServer(_));
         if is_down {
             let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
@@ -272,6 +274,8 @@ fn report_cold_starts(servers: &[Examined], node_count: usize, report: &mut Repo
     let advice = "Set wait_after_cold_start(true) in all clients, and pass --wait-after-cold-start \
                   to this tool.";
 
+    // Replicas or clients on other machines suggest production, which gets a warning. A lone server
+    // without them may be a developer's own, so a note is enough.
     if servers.iter().any(Examined::is_shared) {
         report.warning("nodes", problem, advice);
     } else if node_count == 1 && servers.iter().any(Examined::stands_alone) {
@@ -299,7 +303,8 @@ fn check_twins(servers: &[Examined], report: &mut Report) {
     }
 }
 
-/// Compares the clocks of all primaries and replicas.
+/// Reports the two clocks, among all primaries and replicas, that are certainly furthest apart.
+/// Fencing tokens follow the clocks, so they can fall when a server that is behind takes over.
 fn check_clocks(servers: &[Examined], settings: &ClientSettings, report: &mut Report) {
     let clocks = servers.iter().flat_map(|server| &server.clocks);
     let Some(ahead) = clocks.clone().max_by_key(|clock| clock.least_lead) else {

@@ -110,6 +110,7 @@ pub(super) async fn examine(
 
     let clients = list_clients(&server, &mut connection, report).await;
     if let Some(clients) = &clients {
+        // This check only adds a warning, so it is skipped if its commands fail.
         let _ = check_dead_members(&server, clients.len(), &mut connection, report).await;
     }
     check_keys(&server, connection, scope, report).await;
@@ -207,7 +208,8 @@ async fn check_pushes(
         return;
     }
 
-    // The scripts take a waiter for dead if its channel has no subscriber (R4).
+    // The scripts skip a waiter whose channel has no subscriber left. If they may not ask, a dead
+    // waiter blocks the queue until its place or its turn has expired (R4).
     let subscribers = cmd("PUBSUB").arg("NUMSUB").exec_async(connection).await;
     if subscribers.is_err() {
         let problem = "the server cannot tell that a waiter has died, which delays the queue";
@@ -367,8 +369,9 @@ async fn list_clients(
     }
 }
 
-/// Warns if the term record lists more members than are `connected`. A failover would wait in vain
-/// for the others to check in.
+/// Warns of a client that has died without unregistering. A replicated server lists its clients,
+/// the *members*, and a failover would wait in vain for a dead one. A list with more entries than
+/// there are `connected` clients shows such a death.
 async fn check_dead_members(
     server: &ProbedServer,
     connected: usize,
@@ -389,7 +392,8 @@ async fn check_dead_members(
         .arg(&["+inf", "WITHSCORES"]);
     let members: Vec<(Vec<u8>, u64)> = unexpired.query_async(connection).await?;
 
-    // Living members keep prolonging their entries, so theirs are the `connected` that end last.
+    // Living members keep prolonging their entries, so the `connected` entries that end last are
+    // theirs. The next one belongs to a dead client, and shows how long the problem lasts.
     let Some((_id, end_millis)) = members.iter().rev().nth(connected) else {
         return Ok(());
     };
@@ -459,7 +463,7 @@ impl Examined {
 
     /// Reports if the server's votes do not count now for clients with these `settings`.
     pub(super) fn report_pause(&self, settings: &ClientSettings, report: &mut Report) {
-        // A lone server pauses only for the grace.
+        // A lone server pauses only for `restart_grace`, which these clients have turned off.
         if self.stands_alone() && settings.restart_grace.is_zero() {
             return;
         }
@@ -474,6 +478,8 @@ impl Examined {
     /// Reports the `pause` that the probe has met, and how far the recovery from a failover is.
     fn report_pause_of_new_clients(&self, pause: &Cause, report: &mut Report) {
         let node = &self.node;
+
+        // Without a failover, the pause follows the server's start.
         let Some(recovery) = &self.server.recovery else {
             report.error("pause", format!("{node}: {pause}"), WAIT_FOR_PAUSE);
             return;
@@ -490,8 +496,9 @@ impl Examined {
         }
     }
 
-    /// Reports a lone server that started less than a grace ago. The probe has met no pause there,
-    /// but a client that has witnessed the restart always waits (R5).
+    /// Reports a lone server that started less than `restart_grace` ago, although the tool's own
+    /// settings let it use the server at once. Clients still pause if they have
+    /// `wait_after_cold_start`, or if they have witnessed the restart (R5).
     fn report_recent_start(&self, settings: &ClientSettings, report: &mut Report) {
         let Some(uptime) = self.uptime else {
             return;
@@ -527,8 +534,9 @@ impl Examined {
             report.warning("replication", problem, advice);
         }
 
-        // `address_lag` applies only if the URL does not name the sentinels.
-        let bypasses_sentinels = self.server.is_watched && self.server.has_lag;
+        // Only a URL that names the sentinels needs no `address_lag`.
+        let url_names_sentinels = !self.server.has_lag;
+        let bypasses_sentinels = self.server.is_watched && !url_names_sentinels;
         if bypasses_sentinels {
             let problem = format!(
                 "sentinels watch {node}, and after a failover the old primary calls itself a \
@@ -559,6 +567,8 @@ impl Examined {
 
         // Each client has a connection for each of those partitions.
         let client_count = self.connections_of_peers(settings).div_ceil(partitions);
+
+        // Until a client has reached the new primary, the recovery is only a forecast.
         let last_failover = match &server.recovery {
             Some(recovery) if server.is_term_begun => Some(recovery.to_string()),
             _ => None,
@@ -576,8 +586,9 @@ impl Examined {
         });
     }
 
-    /// The full pause after a failover, which is the takeover delay and the grace. `None` if no
-    /// replica can take over.
+    /// The longest pause after a failover: first until no client trusts the old primary any more,
+    /// and then until the locks that it has granted have expired. `None` if no replica can take
+    /// over.
     fn failover_pause(&self, settings: &ClientSettings) -> Option<Duration> {
         let terms = self.server.terms.as_ref()?;
         if self.server.replicas.is_empty() {

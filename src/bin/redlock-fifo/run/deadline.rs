@@ -62,7 +62,9 @@ impl<'a> Deadline<'a> {
         }
     }
 
-    /// Sends TERM or KILL if it is time. Call this every few hundredths of the lease period.
+    /// Sends TERM once the command must end, and KILL before another client can get the lock. Call
+    /// this every few hundredths of the lease period. `is_orphaned` says that the process that the
+    /// user started has died.
     pub(super) async fn enforce(&mut self, family: &Family, is_orphaned: bool) {
         let now = Instant::now();
         let loss = self.loss();
@@ -128,7 +130,8 @@ impl<'a> Deadline<'a> {
             return;
         };
 
-        // A lost lease leaves no time, unless an operator has revoked it and left the lock closed.
+        // After a loss, another client may get the lock at once. The exception is a revocation that
+        // has left a placeholder, which keeps the lock taken until the time already noted.
         let is_still_closed = loss == LeaseLost::Revoked && self.confirms_placeholder().await;
         if !is_still_closed {
             self.closed_until = now;

@@ -117,7 +117,8 @@ pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> b
         if reached.is_empty() {
             return has_reached_any;
         }
-        // If a process may handle the signal, any new processes may belong to its clean-up.
+        // Do not search again if a process may handle the signal. New processes may then belong to
+        // its clean-up, which the signal would abort.
         if reached.iter().any(|process| process.may_survive(signal)) {
             return true;
         }

@@ -112,8 +112,9 @@ impl Holder<'_> {
         let guard = self.acquire().await?;
         let family = Family::of(self.spawn(&guard)?);
 
-        // Leave the job only now, so that the command stays in it. This fails only for the leader
-        // of a process group, and a child never starts as one.
+        // Leave the shell's job, so that Ctrl-Z or a signal to the whole job cannot stop the
+        // renewals. Do so only now, so that the command stays in the job and keeps the terminal.
+        // This fails only for the leader of a process group, and a child never starts as one.
         let _ = setsid();
 
         let code = self.supervise(family, &guard).await?;
@@ -252,7 +253,8 @@ impl Holder<'_> {
         })
     }
 
-    /// Waits until all of the command's processes have ended. Returns the command's exit code.
+    /// Waits until all of the command's processes have ended, and ends them if the lease cannot
+    /// cover them any longer. Returns the command's exit code.
     async fn supervise(&mut self, mut family: Family, guard: &LockGuard) -> Result<u8, Failure> {
         let mut deadline = Deadline::new(guard, self.redlock.admin(), self.args, self.period);
         let mut leftovers = Leftovers::new(self.args.quiet);
@@ -266,7 +268,8 @@ impl Holder<'_> {
             deadline.enforce(&family, self.is_orphaned()).await;
             leftovers.tend(&family);
 
-            // The wrapper sends the other signals to the command itself.
+            // Only USR1 and USR2 are passed on here, because the wrapper itself sends the others to
+            // the command. Ctrl-C is noted, so that background jobs can be ended after the command.
             match self.next_signal().await {
                 Some(signal @ (Signal::USR1 | Signal::USR2)) => family.signal_child(signal),
                 Some(Signal::INT | Signal::QUIT) => leftovers.interrupted_at = Some(Instant::now()),
@@ -303,6 +306,7 @@ impl Leftovers {
         let now = Instant::now();
         let is_command_running = family.code().is_none();
         if is_command_running {
+            // Keep putting the notice off, so that its delay counts from the command's end.
             self.notice_at = Some(now + NOTICE_AFTER);
             return;
         }

@@ -28,12 +28,13 @@ use crate::{
 /// thread, if the machine is busy.
 const LATEST_SIGNAL: Duration = Duration::from_millis(250);
 
-/// Runs the holder to its end, and returns its exit code. If the holder is killed, this also kills
-/// the command.
+/// Runs the holder, the second process that holds the lock, to its end, and returns its exit code.
+/// If the holder is killed, this also kills the command, whose lease nobody renews any more.
 pub(crate) async fn wrap() -> Result<u8, Failure> {
     let mut signals = prepare()?;
 
-    // If a shell starts this program with `exec`, this process inherits the shell's children.
+    // If a shell starts this program with `exec`, this process inherits the shell's children. They
+    // are not the command's, and must not be killed with it.
     let strangers = family::descendants(getpid());
     let mut family = Family::of(spawn_holder()?);
 
@@ -54,7 +55,9 @@ fn spawn_holder() -> io::Result<Child> {
 
 /// Passes signals on, and keeps the holder running, until it has ended. Returns those signals.
 async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
-    // The witness starts after the holder, which must receive every signal that the witness does.
+    // The witness is a `cat` whose death shows that a signal went to the whole process group, so
+    // that it need not be sent there again. It starts after the holder, so any such signal has
+    // reached the holder too.
     let mut witness = Witness::start();
     let mut passed_on = Vec::new();
 
@@ -100,6 +103,7 @@ async fn collect_burst(first: Signal, signals: &mut Signals) -> Vec<Signal> {
 ///
 /// Each process must receive a signal only once, because a second one often aborts its clean-up.
 fn pass_on(signal: Signal, group_signal: Option<i32>, family: &Family) {
+    // If the signal went to the whole group, the processes in that group have it already.
     let reached_group = if group_signal == Some(signal.as_raw()) {
         processes::own_group()
     } else {
@@ -151,7 +155,8 @@ fn exit_like_child(family: &Family, passed_on: &[Signal]) -> Result<u8, Failure>
 
     let code = family.code().unwrap_or(LOST);
 
-    // A script stops at Ctrl-C only if its current command died of INT. PID 1 cannot die that way.
+    // A shell script that runs this tool stops at Ctrl-C only if the tool dies of INT, and goes on
+    // after a mere exit code. PID 1 cannot die that way.
     let interrupt = Signal::INT.as_raw();
     let was_interrupted = passed_on.contains(&Signal::INT) && code == exit_code(interrupt);
     if was_interrupted && !getpid().is_init() {
