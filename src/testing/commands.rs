@@ -55,6 +55,9 @@ impl Fleet {
         };
 
         let server = &mut self.servers[index];
+
+        // Tests count the calls that locks cost, so connecting and background refreshes are left
+        // out.
         if !matches!(script, Script::Handshake | Script::Term) {
             server.calls += 1;
         }

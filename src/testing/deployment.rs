@@ -68,6 +68,7 @@ impl Deployment {
             }
         };
 
+        // Servers that have just started would grant no locks during their restart grace.
         for server in &mut fleet.servers[first_server..] {
             server.started -= AGE;
         }
@@ -81,9 +82,9 @@ impl Deployment {
         deployment
     }
 
-    /// Begins the first term as if clients with `prefix` had long been using the address. A
-    /// failover would otherwise cost the full pause for the first 40 s, because the server might
-    /// have been a lone one until now.
+    /// Writes the record that the first client with `prefix` would write on a replicated server, as
+    /// if that had happened long ago. A failover in a test's first 40 s would otherwise cost the
+    /// full pause, because clients might have used the server without registering until now.
     pub(super) fn backdate_first_term(&self, state: &mut NetworkState, prefix: &str) {
         // A server that sentinels or a cluster name is never taken for a lone one.
         let is_plain_address = self.url.contains(ENDPOINT);

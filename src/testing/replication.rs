@@ -35,7 +35,9 @@ impl Fleet {
 
         let follower = &mut replica_server.replication;
         if follower.id != leader.id {
-            // A replica that has a write which the primary lacks cannot continue its stream.
+            // The replica changes streams. It keeps a former id only if it can continue where it
+            // was: it followed the stream that the primary has taken over, and has no write that
+            // the primary lacks.
             follower.former = leader
                 .former
                 .filter(|former| former.id == follower.id && follower.offset <= former.end_offset);
@@ -119,6 +121,8 @@ impl Fleet {
     /// Sends a write that `primary` has made at `millis` to its replicas.
     pub(super) fn propagate(&mut self, primary: ServerId, millis: i64, words: &[&str]) {
         let leader = &mut self.servers[primary].replication;
+
+        // As in Redis, a server that has never had a replica does not count its writes.
         if !leader.has_backlog {
             return;
         }

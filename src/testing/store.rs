@@ -100,6 +100,7 @@ impl Store {
                 let new_score = score(new_score)?;
                 self.change_sorted(now, key, |set| set.insert(new_score, member).into())
             }
+            // Only the handshake uses `XX`, to test its permission with a member that never exists.
             ["ZADD", key, "XX", _, member] => match self.sorted(now, key)?.rank(member) {
                 None => Ok(count(0)),
                 Some(_) => Err(UNSUPPORTED),
