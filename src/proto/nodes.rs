@@ -188,6 +188,8 @@ impl Nodes {
             "the list of nodes is fixed"
         );
 
+        // Waiters do not count a pause against their time limit. Remember how far the pause has
+        // got, because the new state may no longer show it.
         self.was_paused_until = self.paused_until().min(now);
         self.status = status;
         self.clocks_ahead = self.find_clocks_ahead(timing);
@@ -429,9 +431,9 @@ impl Nodes {
     /// Decides whether the servers are a new deployment, and so may skip the grace: they all
     /// started together, and no node is left that could show otherwise.
     fn note_deployment(&mut self, timing: &Timing) {
-        // A server that answers late can still disprove it. An older one may know of leases that the
-        // others have forgotten. A younger one makes later clients wait for the grace, and their
-        // votes would block this client until then.
+        // A server that answers late can still disprove a new deployment. If it is older than the
+        // others, it may know of leases that they have forgotten. If it is younger, later clients
+        // wait for the grace, and their votes would block this client until then.
         let Some(start) = self.common_start(timing) else {
             self.deployed_at = None;
             return;
@@ -490,7 +492,8 @@ impl Nodes {
             return false;
         };
 
-        // A restart that this client has witnessed always gets the grace.
+        // A restart that this client has witnessed always gets the grace. It shows in another run
+        // id, or, if the server hides that, in a later start.
         let first = contact.incarnation;
         if incarnation.id != first.id || incarnation.earliest_start > first.latest_start {
             return false;

@@ -29,6 +29,7 @@ impl Request {
         hold: Option<Hold>,
         cx: Cx<'_>,
     ) -> Polled<u64> {
+        // The caller is polling again, so a request that had passed its turn on rejoins the queue.
         self.rejoin_if_unpolled(cx.now);
         if let Some(token) = self.take(hold, cx) {
             return Step::Ready(Ok(token));
@@ -36,6 +37,7 @@ impl Request {
 
         match self.ended() {
             Some(End::NotFree) => return Step::fail(self.timed_out(limit, cx.now)),
+            // Only a shutdown ends a waiter in another way while its caller still polls it.
             Some(_) => return Step::fail(ErrorKind::ShutDown),
             None => {}
         }
@@ -50,7 +52,8 @@ impl Request {
             return Step::Until(gives_up_at);
         }
 
-        // `TimedOut` needs evidence of another request: an outage must not pass for a busy lock.
+        // `TimedOut` needs evidence of another request: an outage must not pass for a busy lock. A
+        // try then blames the silent nodes, whereas a waiter blames its own time limit.
         if limit.was_blocked || self.was_blocked(cx) {
             Step::fail(self.timed_out(limit, cx.now))
         } else if self.is_try {

@@ -42,12 +42,15 @@ impl Request {
             Err(error) => self.votes[node].on_error(error),
         }
 
-        // A waiter past its time limit must notice an outage here, because a flapping connection
-        // may be up again each time its caller polls.
-        if self.progress.checked_at().is_some() {
+        // A waiter past its time limit gives up once an outage has lasted long enough. It must note
+        // the outage here, because a flapping connection may be up again each time its caller
+        // polls.
+        let has_reached_limit = self.progress.checked_at().is_some();
+        if has_reached_limit {
             self.note_outage(cx);
         }
 
+        // The reply may have completed a quorum, or ended one.
         self.handle_timeout(cx);
     }
 
@@ -440,6 +443,8 @@ impl Request {
             return None;
         }
 
+        // Rounds follow each other ever more slowly, but at least as often as a waiter polls, so
+        // that a permit that has become free is noticed.
         let at_the_latest = scan.round_began_at().plus(cx.timing.poll(self.ttl));
         Some(scan.next_round_at(is_complete).min(at_the_latest))
     }
@@ -463,6 +468,7 @@ impl Request {
             silent_since = silent_since.max(replied_at);
         }
 
+        // Far back in a long queue, places last longer and are refreshed less often (R13).
         let ahead = self.votes.iter().filter_map(Vote::ahead).min().unwrap_or(0);
         Some(silent_since.plus(cx.timing.waiter_ttl_behind(self.ttl, ahead)))
     }

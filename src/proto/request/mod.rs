@@ -356,13 +356,14 @@ impl Request {
             return true;
         }
 
-        // A request without a ticket has no place to lose.
+        // A request without a ticket has no place to lose, unless its open call is getting one.
         if self.is_newcomer(node, now) && !vote.call().is_open() {
             return true;
         }
 
         // A waiter must first get its place back, even one that stands aside for lack of a quorum.
-        // Otherwise later waiters would pass it.
+        // Otherwise later waiters would pass it. Any other request is done once it counts no vote
+        // here, and has nothing left to release.
         let needs_place = matches!(
             self.phase,
             Phase::Waiting { .. } | Phase::Aside(Aside::CutOff)
@@ -391,6 +392,8 @@ impl Request {
             resource: self.resource.clone(),
             kind: self.id.kind(),
             holder_id: self.id.text().clone(),
+            // A request that was granted at once has a ticket too, but the metrics would take that
+            // for a handoff.
             ticket: if self.progress.has_queued() {
                 self.ticket
             } else {

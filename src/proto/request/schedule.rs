@@ -291,6 +291,8 @@ impl Request {
             return Time::NEVER;
         }
 
+        // Ask just after the expiry. The least interval keeps a key that is always about to expire
+        // from causing a busy loop.
         let replied_at = vote.call().replied_at().unwrap_or(Time::ORIGIN);
         blocked_until
             .plus(PAUSE)

@@ -205,8 +205,8 @@ impl Call {
     pub(super) fn on_error(&mut self, error: Cause) {
         // Without a clear refusal, the command may still run, and the next one must wait for its
         // deadline. Otherwise the two could run out of order (R1).
-        let is_answered = error.has_not_run() || error == Cause::NotALock;
-        self.state = if is_answered {
+        let is_clear_refusal = error.has_not_run() || error == Cause::NotALock;
+        self.state = if is_clear_refusal {
             State::Closed
         } else {
             State::Lost

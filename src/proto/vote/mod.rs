@@ -282,13 +282,19 @@ impl Vote {
             self.standing = Standing::Releasing { must_find };
             self.validity = None;
         } else if sent.op == Op::GiveBack || has_sent_release {
+            // The request gives its vote back, or returns after a release. Only the reply will show
+            // what the node then stores for it.
             self.standing = Standing::Unknown;
         }
 
+        // From its first command on, the request may have something on this session's server, and
+        // must restore that after a failover.
         self.backing.get_or_insert(Backing {
             session_id: sent.session_id,
             vote_until: None,
         });
+
+        // If the node refuses the command, the request owes no more than it did before.
         self.remains_until_if_refused = self.remains_until;
         self.remains_until = self.remains_until.max(remains_until);
         self.call.send(sent);
@@ -443,6 +449,9 @@ impl Vote {
         // The key's ttl may have begun as soon as the command was sent. Counting from the reply
         // could let the validity outlast the key.
         let until = last.at.plus(timing.validity(ttl));
+
+        // Note which server has the vote, even if the vote does not count yet. After a failover,
+        // this shows that the request has restored it on the new primary.
         let backing = Backing {
             session_id: last.session_id,
             vote_until: Some(until),
@@ -455,6 +464,7 @@ impl Vote {
     /// Counts the vote that the command `last` has got towards a quorum until `until`, unless a
     /// recent restart or failover makes that unsafe.
     fn count(&mut self, last: &Sent, counter: u64, until: Time, now: Time) {
+        // Forget a validity that has run out: after a gap, this is a new vote and not a renewal.
         self.validity = self.validity(now);
         self.has_counted = match self.validity {
             // Right after a failover, the old primary's replies may still count for other clients.
