@@ -368,6 +368,8 @@ impl Acquisition {
     /// again, or returns the error if it ends the call.
     async fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
         self.pending.clear();
+
+        // Try fewer names at once next time, or each taken name would waste a try for all the rest.
         self.window = self.window.div_ceil(2);
 
         let is_taken = matches!(error.kind(), ErrorKind::TimedOut { .. });
@@ -375,6 +377,8 @@ impl Acquisition {
 
         // A call that may wait now queues for the name that it could not get.
         if !self.limit.is_no_wait && (is_taken || is_undecided) {
+            // If the time runs out before the next reply, the error must still say that the lock
+            // was busy.
             self.limit.was_blocked |= is_taken;
             let entry = self.request_next(false)?;
             self.pending.push_back(entry);
@@ -429,6 +433,7 @@ impl Acquisition {
             }
         }
 
+        // A no-wait call does not retry nodes that fail, whereas others do until their time limit.
         let now = self.clock().now();
         let gives_up_at = if self.limit.is_no_wait {
             now
@@ -498,6 +503,8 @@ impl Acquisition {
     /// for the nodes that have no problem of their own.
     fn out_of_time(&self, cause: &Cause) -> Error {
         let client = &self.options.client;
+
+        // A shutdown ends the leases that have no guard yet, so the nodes are not to blame.
         if client.table.refuses(self.options.is_nested) {
             return self.options.error(ErrorKind::ShutDown);
         }

@@ -195,6 +195,8 @@ impl Options {
                 return true;
             }
 
+            // The pause may have crossed the limit, and a scheduled job that is tried too late
+            // could run twice.
             let can_try = |name: &String| self.client.partition_of(name).table.can_try(name);
             if table.clock.now() < limit && self.names.iter().all(can_try) {
                 return true;

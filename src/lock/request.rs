@@ -401,7 +401,9 @@ impl LockRequest {
             });
             let outcome = term.await;
 
-            // Work that has run to its end is not repeated, even if its lease ended first.
+            // Work that has run to its end is not repeated, even if its lease ended first. Work
+            // that has not returned was stopped by a lost lease, so this client stands for election
+            // again.
             if has_returned {
                 return outcome;
             }
