@@ -141,6 +141,7 @@ impl Entry {
             let round = self.update(|request, cx| request.prepare_hold(min_hold, cx.now));
             self.confirm(round, Time::NEVER).await?;
 
+            // If the lease has ended during this wait, the next turn of the loop reports that loss.
             let is_replicated = self.replicate(round).await;
             if is_replicated && !self.remaining().is_zero() {
                 return Ok(());

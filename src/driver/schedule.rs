@@ -104,6 +104,7 @@ impl Schedule {
         }
         self.set_timer(key, slot, timer);
 
+        // A change of the queues may let a command go now, so the driver must not sleep on.
         if have_queues_changed {
             Some(cx.now)
         } else {

@@ -388,6 +388,7 @@ impl State {
             return;
         }
 
+        // After a failover, the client reports the highest counter, so that tokens keep rising.
         self.note_counter(node, push.counter);
         if let Some(&key) = self.keys.get(&push.request) {
             self.change(key, |request, cx| {
@@ -414,6 +415,7 @@ impl State {
         // releases that these replies confirm. The requests must then send them again (R16).
         let is_of_earlier_term = self.releases[index].is_of_earlier_term(batch.session_id);
         for (&key, reply) in batch.keys.iter().zip(replies) {
+            // After a failover, the client reports the highest counter, so that tokens keep rising.
             if let Ok(Reply::Voted { counter, .. }) = reply {
                 self.note_counter(index, counter);
             }
@@ -567,6 +569,7 @@ impl State {
             self.update_nodes(reports);
         }
 
+        // A replicated node may have a new primary, which needs the latest releases again.
         for index in reporters {
             if let Some((_, term)) = nodes[index].term() {
                 self.follow_term(index, term);
@@ -594,6 +597,8 @@ impl State {
             statuses.push(report.unwrap_or_else(|| nodes.status(index).clone()));
         }
         nodes.update(statuses, *now, &settings.timing);
+
+        // A `try_lock` on a new client may be waiting for the first connections.
         self.effects.wakes_client = true;
 
         let Some(changes) = reports::diff(&before, nodes, *now) else {
