@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// The holders and the waiters of a name; see [`Admin::inspect`].
+/// The holders and the waiters of a name; see [`Admin::inspect`](super::Admin::inspect).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inspection {
     holders: Vec<RequestInfo>,
@@ -170,8 +170,8 @@ pub struct RequestInfo {
 }
 
 impl RequestInfo {
-    /// The id of the request, which [`revoke`](Admin::revoke) takes. For an exclusive holder, this
-    /// is the value of the lock's key.
+    /// The id of the request, which [`revoke`](super::Admin::revoke) takes. For an exclusive
+    /// holder, this is the value of the lock's key.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -209,8 +209,8 @@ impl RequestInfo {
         self.remaining
     }
 
-    /// Whether this is the placeholder that keeps the lock closed after [`Handoff::AfterTtl`],
-    /// rather than a real holder.
+    /// Whether this is the placeholder that keeps the lock closed after
+    /// [`Handoff::AfterTtl`](super::Handoff::AfterTtl), rather than a real holder.
     pub fn is_revoked(&self) -> bool {
         self.id.starts_with(TAKEN_AWAY)
     }

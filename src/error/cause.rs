@@ -131,7 +131,7 @@ pub enum Down {
     Ended(SessionEnd),
     #[error("the client's background task has ended")]
     Stopped,
-    /// See [`Cause::into_outage`].
+    /// The last attempt has failed in this way; the next one may succeed.
     #[error("{0}")]
     Failed(Box<Cause>),
     /// The failure of a server that the node's name does not show.
