@@ -119,15 +119,18 @@ impl From<Config> for Builder {
 
 impl Builder {
     fn with_login(self, username: Option<&str>, password: Option<&Password>) -> Self {
+        // An environment variable that is set but empty names no user.
+        let username = username.filter(|name| !name.is_empty());
         let password = match (username, password) {
             (_, Some(Password::Text(password))) => password.clone(),
             (Some(_), None) => return self.refuse("username", "needs a password"),
             (None, None) => return self,
         };
 
-        // An environment variable that is set but empty names no user.
-        let username = username.filter(|name| !name.is_empty()).map(str::to_owned);
-        let login = Credentials { username, password };
+        let login = Credentials {
+            username: username.map(str::to_owned),
+            password,
+        };
         self.credentials(move |_node| login.clone())
     }
 

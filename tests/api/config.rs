@@ -109,6 +109,12 @@ fn mistakes_are_refused() {
     ));
 }
 
+#[tokio::test]
+async fn an_empty_username_needs_no_password() {
+    let config = read("nodes = 'redis://a'\nusername = ''").unwrap();
+    Builder::from(config).connect_lazy().unwrap();
+}
+
 #[test]
 fn a_password_is_never_shown() {
     let config =
