@@ -93,12 +93,9 @@ pub(super) fn diff(before: &[NodeSnapshot], nodes: &Nodes, now: Time) -> Option<
     // takes the lock (F2). It was one only if the client had lost its quorum, and a connection did
     // not come back at the first attempt.
     let had_lost_quorum = kept_connections < nodes.quorum().size();
-    let returned = changes
-        .reconnected
-        .iter()
-        .find(|node| has_returned(**node, nodes, now));
-    changes.ends_outage =
-        had_lost_quorum && returned.is_some_and(|node| !before[*node].is_connecting);
+    let was_away =
+        |&node: &NodeIndex| has_returned(node, nodes, now) && !before[node].is_connecting;
+    changes.ends_outage = had_lost_quorum && changes.reconnected.iter().any(was_away);
 
     Some(changes)
 }
@@ -111,4 +108,64 @@ fn has_returned(node: NodeIndex, nodes: &Nodes, now: Time) -> bool {
         .session(node)
         .is_ok_and(|session| session.id > FIRST_SESSION);
     is_reconnect && nodes.tickets_from(node) <= now
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::{
+        nodes::{Incarnation, NodeClock, SessionInfo, Status},
+        timing::Timing,
+    };
+
+    /// A node that is down. `has_failed` says that an attempt to connect has failed.
+    fn down(has_failed: bool) -> Status {
+        Status {
+            session: Err(Cause::TimedOut),
+            attempt: has_failed.then_some(Time::ORIGIN),
+            resumes: None,
+        }
+    }
+
+    fn reconnected() -> Status {
+        let incarnation = Incarnation {
+            id: Some(1),
+            earliest_start: Time::ORIGIN,
+            latest_start: Time::ORIGIN,
+            has_uptime: true,
+        };
+        let clock = NodeClock {
+            micros: 0,
+            at: Time::ORIGIN,
+        };
+        let session = SessionInfo {
+            id: FIRST_SESSION + 1,
+            incarnation,
+            clock,
+            pushes: true,
+            takeover: None,
+        };
+        Status {
+            session: Ok(session),
+            attempt: Some(Time::ORIGIN),
+            resumes: None,
+        }
+    }
+
+    /// Whether it ends an outage if three nodes that were down all return at the same moment.
+    fn ends_outage(has_failed: [bool; 3]) -> bool {
+        let timing = Timing::default();
+        let mut nodes = Nodes::new(has_failed.map(down).to_vec(), &timing);
+        let before = snapshot(&nodes);
+
+        nodes.update(vec![reconnected(); 3], Time::ORIGIN, &timing);
+        diff(&before, &nodes, Time::ORIGIN).unwrap().ends_outage
+    }
+
+    #[test]
+    fn an_outage_does_not_depend_on_the_order_of_the_nodes() {
+        assert!(ends_outage([true, true, false]));
+        assert!(ends_outage([false, true, true]));
+        assert!(!ends_outage([false, false, false]));
+    }
 }
