@@ -696,6 +696,21 @@ async fn sentinels_that_could_not_agree_on_a_failover_are_found() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_sentinel_with_a_wrong_setup_is_named_although_the_others_suffice() {
+    let primary = Server::start_tcp(&[]);
+    let sentinels = sentinels(&primary);
+    until_met(&sentinels).await;
+    let closed = Server::start_tcp(&["--sentinel"]);
+    run(&closed, "ACL SETUSER default >secret");
+    let hosts = [&sentinels[0], &sentinels[1], &closed].map(host).join(",");
+
+    let (told, _) = doctor(&format!("redis+sentinel://{hosts}/locks"), "");
+
+    assert!(told.contains(&host(&closed)), "{told}");
+    assert!(told.contains("only the sentinel_username and"), "{told}");
+}
+
 #[test]
 fn the_advice_follows_from_the_cause_and_not_from_its_words() {
     let (told, _) = doctor("redis+sentinel://127.0.0.1:1/shards", "");

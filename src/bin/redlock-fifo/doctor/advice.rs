@@ -28,6 +28,14 @@ pub(super) fn unusable(cause: &Cause, report: &mut Report) {
     report.error(advice.check, cause, advice.text);
 }
 
+/// The advice for one sentinel that clients cannot use.
+pub(super) fn for_sentinel(cause: &Cause) -> &'static str {
+    match cause {
+        Cause::WrongServer(problem) => for_wrong_server(problem.root()).text,
+        _ => "Bring the sentinel back; clients need a majority of the sentinels.",
+    }
+}
+
 /// The advice for any cause. A cause without advice of its own gets [`NOT_RUNNING`].
 fn for_cause(cause: &Cause) -> Advice {
     match cause {

@@ -131,7 +131,7 @@ async fn check_deployment(nodes: &NodeArgs, args: &Doctor) -> Result<Report, Fai
 
 /// Warns of an even number of nodes, which needs a larger quorum than one node fewer.
 fn check_node_count(count: usize, report: &mut Report) {
-    if matches!(count, 2 | 4 | 6) {
+    if count > 0 && count.is_multiple_of(2) {
         let fewer = count - 1;
         let problem = format!("{count} nodes survive no more failures than {fewer} would");
         let advice = "Use an odd number of independent servers.";
@@ -228,15 +228,10 @@ fn check_sentinel_quorum(sentinels: &Sentinels, report: &mut Report) {
     }
 }
 
-/// Warns of each sentinel that is down, and if the others are only a bare majority.
+/// Warns of each sentinel that cannot be used, and if the others are only a bare majority.
 fn check_missing_sentinels(sentinels: &Sentinels, report: &mut Report) {
     for cause in &sentinels.failures {
-        // A sentinel with a wrong setup is running, so this advice would not fit.
-        let is_down = !matches!(cause, Cause::WrongServer(_));
-        if is_down {
-            let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
-            report.warning("sentinel", cause, advice);
-        }
+        report.warning("sentinel", cause, advice::for_sentinel(cause));
     }
 
     let Sentinels { reached, known, .. } = *sentinels;
