@@ -321,7 +321,7 @@ pub(crate) struct RunArgs {
     /// With --no-wait: how long to wait while Redis is unreachable, or locks are paused after a
     /// restart or a failover; it must be below --min-hold [default: 60s, or at most three quarters
     /// of --min-hold]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, requires = "no_wait", value_name = "DURATION", value_parser = duration)]
     server_timeout: Option<Duration>,
     /// The exit code if the lock was busy
     #[arg(long, short = 'E', value_name = "CODE", default_value = "1")]

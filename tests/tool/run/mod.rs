@@ -70,6 +70,7 @@ fn a_usage_error_runs_nothing() {
         "r --permits 2 --shared",
         "r s --permits 2",
         "r --max-hold 0",
+        "r --server-timeout 1s",
         "r --min-hold 2m --max-hold 1m",
     ] {
         Job::run(&servers, options, "echo ran").ends(2, &[]);
