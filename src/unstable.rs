@@ -9,7 +9,7 @@ pub use crate::{
     error::{Cause, Down, Role, WrongServer},
     node::probe::{
         ClientList, Probe, ProbedReplica, ProbedServer, ProbedTerms, Sentinels, command_failure,
-        keys,
+        keys_of_name,
     },
 };
 

@@ -120,7 +120,8 @@ impl Surroundings {
 }
 
 impl State {
-    /// An empty table. Clocks that are already known to be ahead are logged at the first unlock.
+    /// An empty table. Clocks that are already known to be ahead are logged once the table's mutex
+    /// is first released.
     pub(super) fn new(nodes: Nodes, settings: Arc<Settings>) -> Self {
         let node_count = nodes.indices().len();
         let effects = Effects {

@@ -123,7 +123,7 @@ pub struct ClientList {
 
 /// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
 /// name is not valid.
-pub fn keys(prefix: &str, name: &str) -> Vec<String> {
+pub fn keys_of_name(prefix: &str, name: &str) -> Vec<String> {
     let lock = Resource::lock(prefix, name);
     let semaphore = Resource::semaphore(prefix, name);
 

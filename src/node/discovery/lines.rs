@@ -1,4 +1,5 @@
 //! The connections to sentinels and to the members of a cluster, which are kept between look-ups.
+//! These servers are called *voters*, because they vote on who the primary is.
 //!
 //! One address may lead to several sentinels, so it can have several connections: its *lines*.
 

@@ -7,10 +7,10 @@
 //! then *checked in*. This is reclaiming as in NFSv4.1 (RFC 8881, section 8.4.2).
 //!
 //! A newcomer may be missing from the copy, so it takes no locks until it is *admitted*. Either all
-//! replicas have its entry, or an older member *vouches* for it: that member will refuse to check
-//! in with a copy that lacks the newcomer. A copy that lacks a newcomer, or lists a client that has
-//! left, thus causes the full pause. So while a failover may be under way, nobody vouches or
-//! leaves.
+//! replicas have its entry, or it is the oldest member, or an older member *vouches* for it: that
+//! member will refuse to check in with a copy that lacks the newcomer. A copy that lacks a
+//! newcomer, or lists a client that has left, thus causes the full pause. So while a failover may
+//! be under way, nobody vouches or leaves.
 //!
 //! [`Member`] is a state machine without I/O. A client that dies leaves its entry to expire.
 
@@ -98,12 +98,14 @@ pub(in crate::node) struct TermState {
     pub(in crate::node) takeover: Option<Takeover>,
     /// Set if the term began with a failover.
     pub(in crate::node) recovery: Option<Recovery>,
+    /// Why the client refuses to check in, if it does.
     pub(in crate::node) objection: Option<Objection>,
     /// Whether the client has yet to check in.
     pub(in crate::node) is_awaited: bool,
     /// Set until the client is admitted: by when the entries of all older members will have ended.
     pub(in crate::node) admitted_by: Option<Time>,
-    /// Set for a member.
+    /// What decides which releases must be repeated after a failover. `None` unless the client is a
+    /// member.
     pub(in crate::node) info: Option<TermInfo>,
 }
 
@@ -222,7 +224,8 @@ impl Member {
             replicated: self.acknowledgements.replicated_until(),
             replica_lost: self.replica_lost_at,
         };
-        // A newcomer is admitted at the latest when no older member is left to vouch for it.
+        // Within one `entry_ttl`, each older member either vouches for this one, or its entry
+        // expires. The oldest member needs nobody to vouch for it, so this one is admitted by then.
         let older_entries_end = self.joined_at.plus(server.timing.entry_ttl);
 
         TermState {

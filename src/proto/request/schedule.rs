@@ -55,8 +55,11 @@ impl Request {
             Phase::Aside(_) | Phase::Ended { .. } => Purpose::Release,
             Phase::Waiting { .. } => match self.votes[node].call().last() {
                 Some(last) if self.ticket.is_some() => {
-                    Purpose::KeepAlive(last.at.plus(self.shorter_waiter_ttl(last, node, cx)))
+                    let place_ends = last.at.plus(self.keep_alive_ttl(last, node, cx));
+                    Purpose::KeepAlive(place_ends)
                 }
+                // Until a request has its number in the queue, its retries are no more urgent than
+                // its first command.
                 _ => Purpose::FirstRound,
             },
         }
@@ -164,9 +167,7 @@ impl Request {
             _ => AT_ONCE,
         };
 
-        let interval = cx
-            .timing
-            .keep_alive(self.shorter_waiter_ttl(last, node, cx));
+        let interval = cx.timing.keep_alive(self.keep_alive_ttl(last, node, cx));
         let mut due = query_at.min(coalesce(last.at, interval));
 
         // After an outage, the waiter may take the lock only by a command sent at `resumes_at` or
@@ -330,7 +331,7 @@ impl Request {
 
     /// The waiter ttl that times the next keep-alive. It shrinks if the waiter has moved up since
     /// its `last` command.
-    fn shorter_waiter_ttl(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
+    fn keep_alive_ttl(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
         last.waiter_ttl.min(self.waiter_ttl_on(node, cx))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use redis::{Cmd, FromRedisValue, aio::MultiplexedConnection, cmd, pipe};
-use redlock_fifo::unstable::{self, Cause, ProbedServer, command_failure};
+use redlock_fifo::unstable::{Cause, ProbedServer, command_failure, keys_of_name};
 
 use super::report::Report;
 use crate::args::NodeArgs;
@@ -11,7 +11,7 @@ use crate::args::NodeArgs;
 /// How many wrong keys of one server are listed.
 const MOST_LISTED: usize = 20;
 
-/// The types of a lock's or a semaphore's four keys, in the order of [`of`].
+/// The types of a lock's or a semaphore's four keys, in the order of [`keys_of_name`].
 const TYPES: [&str; 4] = ["string", "zset", "zset", "string"];
 
 /// The reply to `PTTL` for a key without an expiry.
@@ -19,12 +19,6 @@ const NO_EXPIRY: i64 = -1;
 
 /// Lua's numbers are exact below this.
 const COUNTER_LIMIT: u64 = (1 << 53) - 1;
-
-/// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
-/// name is not valid.
-pub(super) fn of(nodes: &NodeArgs, name: &str) -> Vec<String> {
-    unstable::keys(&nodes.key_prefix, name)
-}
 
 /// A key on the server, and the type that the crate would give it.
 struct Key {
@@ -54,7 +48,7 @@ impl Checker<'_> {
         let mut wrong = 0;
         if self.shares_counter {
             let counter = Key {
-                name: self.tagged(&self.server.shared_counter),
+                name: self.with_hash_tag(&self.server.shared_counter),
                 expected_type: "string",
             };
             wrong += self.check_keys(&[counter]).await?;
@@ -102,12 +96,13 @@ impl Checker<'_> {
     fn needed_keys(&self, names: &[String]) -> Vec<String> {
         let mut keys = Vec::new();
         for name in names {
-            keys.extend(of(self.nodes, name));
+            keys.extend(keys_of_name(&self.nodes.key_prefix, name));
         }
         if names.is_empty() {
-            keys.extend(of(self.nodes, "any-name"));
+            keys.extend(keys_of_name(&self.nodes.key_prefix, "any-name"));
         }
 
+        // A replicated server also keeps a record of its clients, for the next failover.
         if let Some(terms) = &self.server.terms {
             keys.extend_from_slice(&terms.record_keys);
         }
@@ -115,7 +110,7 @@ impl Checker<'_> {
             keys.push(self.server.shared_counter.clone());
         }
 
-        keys.iter().map(|key| self.tagged(key)).collect()
+        keys.iter().map(|key| self.with_hash_tag(key)).collect()
     }
 
     /// The first of `keys` that the user may not write. This changes no key.
@@ -162,7 +157,9 @@ impl Checker<'_> {
         for stem in unbraced.into_iter().chain([stem]) {
             let prefixed_name = stem.strip_suffix(":redlock-fifo:permits").unwrap_or(stem);
             if let Some(name) = prefixed_name.strip_prefix(&self.nodes.key_prefix)
-                && of(self.nodes, name).iter().any(|derived| derived == key)
+                && keys_of_name(&self.nodes.key_prefix, name)
+                    .iter()
+                    .any(|derived| derived == key)
             {
                 return Some(name.to_owned());
             }
@@ -176,9 +173,10 @@ impl Checker<'_> {
         for name in names {
             // The lock's four keys are followed by the semaphore's.
             let types = TYPES.into_iter().cycle();
-            for (key, expected_type) in of(self.nodes, name).iter().zip(types) {
+            for (key, expected_type) in keys_of_name(&self.nodes.key_prefix, name).iter().zip(types)
+            {
                 keys.push(Key {
-                    name: self.tagged(key),
+                    name: self.with_hash_tag(key),
                     expected_type,
                 });
             }
@@ -270,7 +268,7 @@ impl Checker<'_> {
     }
 
     /// `key` as the server stores it: in a cluster, it has a hash tag in front.
-    fn tagged(&self, key: &str) -> String {
+    fn with_hash_tag(&self, key: &str) -> String {
         format!("{}{key}", self.server.tag)
     }
 }

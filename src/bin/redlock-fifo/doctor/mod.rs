@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlock_fifo::{
     Builder,
-    unstable::{self, Cause, Probe, Sentinels},
+    unstable::{self, Probe, Sentinels},
 };
 use tokio::time::timeout;
 
@@ -66,7 +66,7 @@ fn own_settings(builder: &Builder) -> ClientSettings {
 /// Checks the deployment, prints the report, and returns the exit code.
 pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure> {
     for name in &args.names {
-        if keys::of(nodes, name).is_empty() {
+        if unstable::keys_of_name(&nodes.key_prefix, name).is_empty() {
             return Err(Failure::usage(format!("{name:?} is not a valid name")));
         }
     }
@@ -246,7 +246,7 @@ fn check_missing_sentinels(sentinels: &Sentinels, report: &mut Report) {
     }
 }
 
-/// Compares the clients of all servers. Returns their settings, if any of them uses these locks.
+/// Compares the clients of all servers. Returns the settings of the first that uses these locks.
 fn compare_clients(
     servers: &[Examined],
     own: &ClientSettings,

@@ -514,7 +514,7 @@ impl Examined {
         );
         if settings.wait_after_cold_start {
             report.error("pause", problem, WAIT_FOR_PAUSE);
-        } else if self.connections_of_peers(settings) > 0 {
+        } else if self.client_connections(settings) > 0 {
             // Nothing shows whether these clients knew an earlier server, so this is only a note.
             report.note("pause", problem, WAIT_FOR_PAUSE);
         }
@@ -549,11 +549,14 @@ impl Examined {
         }
     }
 
-    /// Lists the server in the report, once for all the `partitions` that share it.
+    /// Lists the server in the report, unless it is there already.
+    ///
+    /// Clients may spread their locks over several partitions. Each partition is examined on its
+    /// own, and `partition_count` of them have led to this server.
     pub(super) fn add_facts(
         &self,
         settings: &ClientSettings,
-        partitions: usize,
+        partition_count: usize,
         report: &mut Report,
     ) {
         let server = &self.server;
@@ -566,9 +569,10 @@ impl Examined {
         }
 
         // Each client has a connection for each of those partitions.
-        let client_count = self.connections_of_peers(settings).div_ceil(partitions);
+        let client_count = self.client_connections(settings).div_ceil(partition_count);
 
-        // Until a client has reached the new primary, the recovery is only a forecast.
+        // `recovery` says how the pause after the last failover went. That pause begins when the
+        // first client reaches the new primary; until then, `recovery` is only a forecast.
         let last_failover = match &server.recovery {
             Some(recovery) if server.is_term_begun => Some(recovery.to_string()),
             _ => None,
@@ -603,7 +607,7 @@ impl Examined {
     }
 
     /// How many of the listed connections use the same locks as a client with these `settings`.
-    fn connections_of_peers(&self, settings: &ClientSettings) -> usize {
+    fn client_connections(&self, settings: &ClientSettings) -> usize {
         let clients = self.listed_clients();
         clients
             .filter(|client| client.shares_locks(settings))

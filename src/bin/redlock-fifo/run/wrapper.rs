@@ -38,11 +38,11 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
     let strangers = family::descendants(getpid());
     let mut family = Family::of(spawn_holder()?);
 
-    let passed_on = supervise(&mut family, &mut signals).await;
+    let received = supervise(&mut family, &mut signals).await;
     if family.killed_by().is_some() {
         kill_orphans(&mut family, &strangers).await;
     }
-    exit_like_child(&family, &passed_on)
+    exit_like_child(&family, &received)
 }
 
 /// Starts this program again with the same arguments. `--wrapper` makes that process the holder.
@@ -53,13 +53,14 @@ fn spawn_holder() -> io::Result<Child> {
         .spawn()
 }
 
-/// Passes signals on, and keeps the holder running, until it has ended. Returns those signals.
+/// Passes signals on, and keeps the holder running, until it has ended. Returns those signals,
+/// because they may explain how the holder has ended.
 async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
     // The witness is a `cat` whose death shows that a signal went to the whole process group, so
     // that it need not be sent there again. It starts after the holder, so any such signal has
     // reached the holder too.
     let mut witness = Witness::start();
-    let mut passed_on = Vec::new();
+    let mut received = Vec::new();
 
     while family.code().is_none() {
         // CHLD only ends the wait early. The timeout also covers the case that CHLD is blocked.
@@ -71,7 +72,7 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
                 for &signal in &burst {
                     pass_on(signal, group_signal, family);
                 }
-                passed_on.extend(burst);
+                received.extend(burst);
             }
             Err(_elapsed) => witness.replace_if_killed_alone(),
         }
@@ -81,7 +82,7 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
         // A stopped holder would let the lease expire while the command runs.
         family.signal_child(Signal::CONT);
     }
-    passed_on
+    received
 }
 
 /// Returns `first` and the signals that follow it within a tick, each of them once.
@@ -143,10 +144,10 @@ async fn kill_orphans(family: &mut Family, strangers: &[Process]) {
 
 /// Returns the exit code of the holder, which has ended, or fails if it was killed from outside. If
 /// Ctrl-C has ended the command, this process dies of INT instead of returning.
-fn exit_like_child(family: &Family, passed_on: &[Signal]) -> Result<u8, Failure> {
+fn exit_like_child(family: &Family, received: &[Signal]) -> Result<u8, Failure> {
     // A signal that was passed on kills a holder that has only just started, which is no failure.
     if let Some(fatal) = family.killed_by()
-        && !passed_on.iter().any(|signal| signal.as_raw() == fatal)
+        && !received.iter().any(|signal| signal.as_raw() == fatal)
     {
         let cause = format!("the process that held the lock died of signal {fatal}");
         let message = format!("killed the command, because {cause}");
@@ -158,7 +159,7 @@ fn exit_like_child(family: &Family, passed_on: &[Signal]) -> Result<u8, Failure>
     // A shell script that runs this tool stops at Ctrl-C only if the tool dies of INT, and goes on
     // after a mere exit code. PID 1 cannot die that way.
     let interrupt = Signal::INT.as_raw();
-    let was_interrupted = passed_on.contains(&Signal::INT) && code == exit_code(interrupt);
+    let was_interrupted = received.contains(&Signal::INT) && code == exit_code(interrupt);
     if was_interrupted && !getpid().is_init() {
         emulate_default_handler(interrupt)?;
     }
