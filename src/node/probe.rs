@@ -72,7 +72,7 @@ pub struct ProbedServer {
     pub hides_replication: bool,
     /// The replicas that the server lists.
     pub replicas: Vec<ProbedReplica>,
-    /// Set if the server serves in terms.
+    /// Set if clients allow for a failover of this server.
     pub terms: Option<ProbedTerms>,
     /// The key of the counter that all names share if there are fewer than three nodes.
     pub shared_counter: String,
@@ -94,7 +94,7 @@ pub struct ProbedServer {
     pub has_lag: bool,
 }
 
-/// How a replicated server serves in terms.
+/// How clients keep track of a replicated server's terms as the primary.
 #[derive(Debug)]
 pub struct ProbedTerms {
     /// The keys of the term record.

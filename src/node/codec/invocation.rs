@@ -37,7 +37,8 @@ pub(crate) struct Invocation {
 impl Invocation {
     /// A call with these keys; its arguments are still to come.
     fn new(script: Script, keys: &[&str], answer_count: usize) -> Self {
-        // Leave room for the arguments too, so that the buffers rarely grow.
+        // Leave room for about two arguments per key and a few more, so that the buffers rarely
+        // grow.
         let capacity = 3 + 3 * keys.len();
         let mut words = Cmd::with_capacity(capacity, BYTES_PER_WORD * capacity);
         words.arg(keys);

@@ -507,11 +507,11 @@ impl Member {
         self.reading.heard_at < self.settles_at
     }
 
-    /// Notes how far the replicas had got at the refresh sent at `sent_at`, and returns until when
-    /// writes count as replicated. A look-up last confirmed the primary at `confirmed_at`.
+    /// Notes how far the replicas had got at the refresh sent at `sent_at`, and when one last left.
+    /// `confirmed_at` is when the server was last found to be the primary.
     ///
-    /// A `min_hold` waits for that time to pass its write, and the driver forgets the releases from
-    /// before it, since no failover can undo them.
+    /// Returns a time in the past: every write confirmed before it survives a failover. So a
+    /// `min_hold` written before that time is safe, and releases from before it need no repeating.
     pub(super) fn note_progress(
         &mut self,
         sent_at: Time,
@@ -530,7 +530,8 @@ impl Member {
             settles_at: self.replicas_settle_at(server),
         };
 
-        // Work back to when a replica last left. It may have keys whose releases it never got.
+        // The replicas count as settled a fixed time after one has left, so subtract that time. A
+        // replica that has left may have keys whose releases it never got.
         let replica_lost_at = progress.settles_at.minus(server.timing.unsettled);
         self.replica_lost_at = self.replica_lost_at.max(replica_lost_at);
 

@@ -349,21 +349,21 @@ impl Request {
     pub(crate) fn is_reclaimed(&self, node: NodeIndex, session_id: u64, now: Time) -> bool {
         let vote = &self.votes[node];
 
-        // No work relies on a vote beyond the lease's `max_hold`, so the restored vote need not
-        // last longer.
+        // The request is done if its vote, or its place in the queue, is back. No work relies on a
+        // vote beyond the lease's `max_hold`, so the restored vote need not last longer.
         let max_hold_end = self.lease().and_then(|lease| lease.max_hold_end);
         if vote.is_restored(session_id, max_hold_end.unwrap_or(Time::NEVER), now) {
             return true;
         }
 
         // A request without a ticket has no place to lose, unless its open call is getting one.
-        if self.is_newcomer(node, now) && !vote.call().is_open() {
+        if self.awaits_ticket(node, now) && !vote.call().is_open() {
             return true;
         }
 
-        // A waiter must first get its place back, even one that stands aside for lack of a quorum.
-        // Otherwise later waiters would pass it. Any other request is done once it counts no vote
-        // here, and has nothing left to release.
+        // A waiter that gets this far still lacks its place, and later waiters would pass it. That
+        // includes one that stands aside for lack of a quorum. Any other request is done once it
+        // counts no vote here, and has nothing left to release.
         let needs_place = matches!(
             self.phase,
             Phase::Waiting { .. } | Phase::Aside(Aside::CutOff)

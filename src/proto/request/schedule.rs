@@ -72,7 +72,7 @@ impl Request {
         cx.nodes.session(node).ok()?;
         // After a failover, a request without a ticket lets the old waiters restore their places
         // first. Otherwise it could get ahead of them.
-        if self.is_newcomer(node, cx.now) {
+        if self.awaits_ticket(node, cx.now) {
             earliest = earliest.max(cx.nodes.tickets_from(node));
         }
 
@@ -88,7 +88,7 @@ impl Request {
 
     /// Whether the request waits for a ticket, and has no vote to keep on a node. A new primary's
     /// clock may be behind, so it must not give out tickets before the old ones are back (F1, R14).
-    pub(super) fn is_newcomer(&self, node: NodeIndex, now: Time) -> bool {
+    pub(super) fn awaits_ticket(&self, node: NodeIndex, now: Time) -> bool {
         let needs_ticket = self.ticket.is_none() && !self.is_try;
         matches!(self.phase, Phase::Waiting { .. }) && needs_ticket && !self.counts(node, now)
     }

@@ -273,11 +273,13 @@ fn check_replicated_group(server: &ProbedServer, report: &mut Report) {
         return;
     }
 
-    let lacks_replica = server.terms.is_some() && server.replicas.is_empty();
-    if !lacks_replica {
+    let allows_for_failover = server.terms.is_some();
+    if !allows_for_failover || !server.replicas.is_empty() {
         return;
     }
 
+    // Without sentinels or a cluster, clients allow for a failover only because the server has once
+    // had a replica. A cluster may well run without replicas on purpose, so it gets no warning.
     let is_in_cluster = !server.tag.is_empty();
     if !server.is_group {
         let problem = "the server has had a replica or a backup by --rdb, so its clients allow for \
