@@ -2,10 +2,13 @@
 //! owner of the node's hash slot.
 //!
 //! The client learns who the shards are from the cluster itself, and a single member may be wrong
-//! about that. So a vote counts only if it comes from a known member, only among members that list
-//! each other as primaries, and against the largest number of shards that any of them lists.
+//! about that. So a vote counts only if it comes from a known member, only among primaries that agree
+//! on who the primaries are, and against the largest number of shards that any of them lists.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use redis::{Value, cmd};
@@ -42,11 +45,24 @@ pub(super) struct Cluster {
 /// The members of a cluster, as one of them lists them.
 #[derive(Default)]
 struct Topology {
-    /// The primary of each shard.
-    shards: Vec<Address>,
+    /// The primary of each shard. One without a valid address cannot vote, but still counts
+    /// towards the number of shards.
+    shards: Vec<Option<Address>>,
     replicas: Vec<Address>,
     /// The ids of the primaries and the replicas. Empty if the service hides them.
     member_ids: Vec<String>,
+}
+
+impl Topology {
+    /// Whether there are enough shards for a poll.
+    fn allows_poll(&self) -> bool {
+        self.shards.len() >= LEAST_SHARDS
+    }
+
+    /// The addresses of the primaries, as far as they are valid.
+    fn primaries(&self) -> impl Iterator<Item = &Address> {
+        self.shards.iter().flatten()
+    }
 }
 
 /// A member of the cluster that has replied.
@@ -55,7 +71,7 @@ struct ClusterVoter {
     /// The member's id in the cluster, or its address if the service hides that id.
     id: String,
     /// The ids of the primaries that the member lists; `None` if it hides any of those, or its own.
-    shard_ids: Option<Vec<String>>,
+    shard_ids: Option<BTreeSet<String>>,
     topology: Arc<Topology>,
 }
 
@@ -70,11 +86,12 @@ impl Voter for ClusterVoter {
         self.topology.shards.len()
     }
 
-    /// Whether this member lists `other` as a primary. A shard's address may have passed to a
-    /// replica, or lead to a primary that has been replaced. Neither speaks for the shard.
+    /// Whether `other` lists the same primaries as this member, and is one of them. A shard's
+    /// address may have passed to a replica, or lead to a primary that has been replaced. Neither
+    /// speaks for the shard, even if a third member is out of date and still thinks so.
     fn accepts_voter(&self, other: &Self) -> bool {
         match (&self.shard_ids, &other.shard_ids) {
-            (Some(shard_ids), Some(_)) => shard_ids.contains(&other.id),
+            (Some(ours), Some(theirs)) => ours == theirs && ours.contains(&other.id),
             // Without ids, the members are counted by address.
             _ => true,
         }
@@ -116,7 +133,7 @@ impl Cluster {
     async fn owner(&self) -> Result<View<ClusterVoter>, Cause> {
         // Usually the shards are still those of the last look-up.
         let known = self.last_topology();
-        if known.shards.len() >= LEAST_SHARDS
+        if known.allows_poll()
             && let Ok(view) = self.poll_shards(&known).await
         {
             return Ok(view);
@@ -127,12 +144,12 @@ impl Cluster {
 
         // A member that has just joined knows only some of the shards, so the primary must confirm
         // that the cluster is really too small for a poll.
-        if view.voter.topology.shards.len() < LEAST_SHARDS {
+        if !view.voter.topology.allows_poll() {
             view = self
                 .ask_member(Role::Primary, &view.primary, &view.voter.topology)
                 .await?;
         }
-        if view.voter.topology.shards.len() < LEAST_SHARDS {
+        if !view.voter.topology.allows_poll() {
             return Ok(view);
         }
 
@@ -142,33 +159,37 @@ impl Cluster {
     /// The view that a majority of the shards in `topology` supports.
     async fn poll_shards(&self, topology: &Topology) -> Result<View<ClusterVoter>, Cause> {
         let role = Role::Shard;
-        let shards = &topology.shards;
-        let queries = shards
-            .iter()
+        let queries = topology
+            .primaries()
             .map(|shard| self.ask_member(role, shard, topology));
 
-        let mut poll = Poll::new(shards.len());
+        let mut poll = Poll::new(topology.shards.len());
         let majority = poll.majority(queries).await;
         majority.ok_or_else(|| poll.failure(|first| Down::NoMajority { role, first }))
     }
 
-    /// The view of the first seed that replies. If all seeds have stopped, any `known` member may
-    /// reply instead.
+    /// The view of the first seed that replies. If none does, any `known` member may reply instead,
+    /// where that is safe.
     async fn ask_seeds(&self, known: &Topology) -> Result<View<ClusterVoter>, Cause> {
         // A seed may be a name that has moved to another member, so query it over a new connection.
         for seed in &self.seeds {
             self.lines.hang_up(Line::first(seed));
         }
 
-        match first_view(self.seeds.iter().map(|seed| self.ask(seed))).await {
-            // A seed that is only cut off may still be the primary for other clients. A seed that
-            // refuses connections has stopped, and cannot be.
-            Err(Cause::ConnectionRefused) => {
-                let members = known.shards.iter().chain(&known.replicas);
-                first_view(members.map(|member| self.ask_known(member, known))).await
-            }
-            outcome => outcome,
+        let cause = match first_view(self.seeds.iter().map(|seed| self.ask(seed))).await {
+            Ok(view) => return Ok(view),
+            Err(cause) => cause,
+        };
+
+        // Without a poll, one member's word decides. A seed that is only cut off may then still be
+        // the primary for other clients. A seed that refuses connections has stopped, and cannot be.
+        let have_seeds_stopped = cause == Cause::ConnectionRefused;
+        if !known.allows_poll() && !have_seeds_stopped {
+            return Err(cause);
         }
+
+        let members = known.primaries().chain(&known.replicas);
+        first_view(members.map(|member| self.ask_known(member, known))).await
     }
 
     /// Like [`ask_known`](Self::ask_known), but an error names the member and its `role`.
@@ -275,7 +296,7 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// The addresses of all members in `shards`, except for those that are not valid.
+    /// The addresses and the ids of the members in `shards`.
     fn topology(&self, shards: &Shards<'_>) -> Topology {
         let address_of = |member| self.address_of(member);
 
@@ -288,7 +309,7 @@ impl Source<'_> {
 
         Topology {
             member_ids,
-            shards: shards.primaries.iter().filter_map(address_of).collect(),
+            shards: shards.primaries.iter().map(address_of).collect(),
             replicas: shards.replicas.iter().filter_map(address_of).collect(),
         }
     }
@@ -338,7 +359,7 @@ fn parse_own_id(reply: &Result<Value, Cause>) -> Result<Option<&str>, Cause> {
 }
 
 /// The ids of all primaries, or `None` if any of them has none.
-fn shard_ids(shards: &Shards<'_>) -> Option<Vec<String>> {
+fn shard_ids(shards: &Shards<'_>) -> Option<BTreeSet<String>> {
     let primaries = shards.primaries.iter();
     primaries.map(|shard| shard.id.map(str::to_owned)).collect()
 }

@@ -367,6 +367,66 @@ async fn s9_a_seed_that_knows_only_one_shard_does_not_spare_the_poll() {
     assert!(error.contains("no majority of the shards"), "{error}");
 }
 
+/// As while a cluster changes to host names, and only the seed has been given one so far.
+#[tokio::test(start_paused = true)]
+async fn s9_shards_that_are_listed_without_an_address_do_not_spare_the_poll() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    tap(&cluster, |_, exchange, reply| {
+        if let Ok(slots) = reply
+            && exchange.words == ["CLUSTER", "SLOTS"]
+        {
+            for other_shard in [1, 2] {
+                replace(slots, &bulk(host_name(other_shard)), &bulk("?"));
+            }
+        }
+    });
+
+    let client = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}");
+    let error = client.connect().await.unwrap_err().to_string();
+
+    assert!(error.contains("no majority of the shards"), "{error}");
+}
+
+/// Makes all members list servers 4 and 5 as further primaries, and stops those two.
+fn add_two_unreachable_shards(cluster: &MemoryDeployment) {
+    for primary in [4, 5] {
+        for server in &mut cluster.network.state().fleet.servers {
+            server.view.push(Shard {
+                primary,
+                slots: 1..1,
+                epoch: 0,
+            });
+        }
+        cluster.server(primary).stop();
+    }
+}
+
+/// Server 0 knows that server 1 has been replaced. Server 2 does not, and so accepts both of them.
+#[tokio::test(start_paused = true)]
+async fn s9_three_of_five_shards_are_no_majority_if_one_has_been_replaced() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    add_two_unreachable_shards(&cluster);
+    cluster.network.state().fleet.servers[0].view[1].primary = 3;
+
+    let client = builder(&cluster, 0, &["memory-2"]).key_prefix("{b}");
+    let error = client.connect().await.unwrap_err().to_string();
+
+    assert!(error.contains("no majority of the shards"), "{error}");
+}
+
+/// The primaries that the client knows are all replicas now, so it must learn the new ones.
+#[tokio::test(start_paused = true)]
+async fn l9_a_client_follows_a_failover_of_all_shards_although_its_seed_hangs() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    let client = builder(&cluster, 0, &["memory-0"]).connect().await.unwrap();
+
+    cluster.fail_over();
+    cluster.server(0).pause();
+
+    let outcome = client.lock("r", TTL).wait_timeout(4 * GRACE).await;
+    assert!(outcome.is_ok(), "{outcome:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn s9_two_of_three_known_shards_are_no_majority_once_there_are_five() {
     let cluster = MemoryDeployment::replicated(Topology::Cluster);
@@ -379,17 +439,7 @@ async fn s9_two_of_three_known_shards_are_no_majority_once_there_are_five() {
         cluster.server(server).pause();
     }
     sleep(secs(5)).await;
-    for server in &mut cluster.network.state().fleet.servers {
-        let new_shards = [4, 5].map(|primary| Shard {
-            primary,
-            slots: 1..1,
-            epoch: 0,
-        });
-        server.view.extend(new_shards);
-    }
-    for server in [4, 5] {
-        cluster.server(server).stop();
-    }
+    add_two_unreachable_shards(&cluster);
     cluster.server(1).resume();
 
     let outcome = client.lock("r", TTL).wait_timeout(secs(60)).await;
