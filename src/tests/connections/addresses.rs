@@ -132,6 +132,7 @@ async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_t
     let cluster = servers(2).await;
     point(&cluster, "redis", 0);
     let client = builder(&cluster, 0, &["redis"])
+        .wait_after_cold_start(false)
         .partitions(3)
         .connect()
         .await
@@ -153,6 +154,7 @@ async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_t
 async fn s5_a_partition_that_is_opened_after_a_restart_waits_for_the_grace() {
     let cluster = servers(1).await;
     let client = builder(&cluster, 0, &["memory-0"])
+        .wait_after_cold_start(false)
         .partitions(3)
         .connect()
         .await
@@ -334,10 +336,15 @@ async fn s9_a_member_that_is_loading_does_not_vote() {
         }
     });
 
-    let client = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}");
-    let error = client.connect().await.unwrap_err().to_string();
-
-    assert!(error.contains("no majority of the shards"), "{error}");
+    // As the seed, the member would make the cluster look like one that has no ids.
+    for (seed, cause) in [
+        ("memory-0", "no majority of the shards"),
+        ("memory-1", "LOADING"),
+    ] {
+        let client = builder(&cluster, 0, &[seed]).key_prefix("{b}");
+        let error = client.connect().await.unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

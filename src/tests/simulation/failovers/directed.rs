@@ -467,6 +467,28 @@ fn s9_a_url_must_lead_to_a_majority_of_the_sentinels() {
 }
 
 #[test]
+fn s9_two_listed_sentinels_are_no_majority_if_they_know_of_five() {
+    let setup = Setup {
+        sentinels: 5,
+        ..SENTINEL
+    };
+
+    assert_kept(setup, async |stage| {
+        let url = format!("redis+sentinel://memory-3,memory-4/{SERVICE}");
+        let mut builder = FifoRedlock::builder().nodes([url]);
+        builder.transport = Some(stage.network.transport(0));
+
+        let refusal = builder.connect().await.unwrap_err().to_string();
+
+        assert!(
+            refusal.contains("only 2 of 5 known sentinels reply"),
+            "{refusal}"
+        );
+        Vec::new()
+    });
+}
+
+#[test]
 fn connections_to_sentinels_are_kept_even_to_one_that_answers_last() {
     fn connections_to_sentinels(stage: &Stage) -> Vec<u64> {
         let connections = &stage.network.state().connections;
