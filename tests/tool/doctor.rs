@@ -707,7 +707,8 @@ async fn one_sentinel_with_a_wrong_setup_is_named_although_the_others_suffice() 
 
     let (told, _) = doctor(&format!("redis+sentinel://{hosts}/locks"), "");
 
-    assert!(told.contains(&host(&closed)), "{told}");
+    let named = format!("sentinel {}: ", host(&closed));
+    assert!(told.contains(&named), "{told}");
     assert!(told.contains("only the sentinel_username and"), "{told}");
 }
 
