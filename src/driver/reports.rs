@@ -114,51 +114,19 @@ fn has_returned(node: NodeIndex, nodes: &Nodes, now: Time) -> bool {
 mod tests {
     use super::*;
     use crate::proto::{
-        nodes::{Incarnation, NodeClock, SessionInfo, Status},
+        nodes::tests::{down, up},
         timing::Timing,
     };
-
-    /// A node that is down. `has_failed` says that an attempt to connect has failed.
-    fn down(has_failed: bool) -> Status {
-        Status {
-            session: Err(Cause::TimedOut),
-            attempt: has_failed.then_some(Time::ORIGIN),
-            resumes: None,
-        }
-    }
-
-    fn reconnected() -> Status {
-        let incarnation = Incarnation {
-            id: Some(1),
-            earliest_start: Time::ORIGIN,
-            latest_start: Time::ORIGIN,
-            has_uptime: true,
-        };
-        let clock = NodeClock {
-            micros: 0,
-            at: Time::ORIGIN,
-        };
-        let session = SessionInfo {
-            id: FIRST_SESSION + 1,
-            incarnation,
-            clock,
-            pushes: true,
-            takeover: None,
-        };
-        Status {
-            session: Ok(session),
-            attempt: Some(Time::ORIGIN),
-            resumes: None,
-        }
-    }
 
     /// Whether it ends an outage if three nodes that were down all return at the same moment.
     fn ends_outage(has_failed: [bool; 3]) -> bool {
         let timing = Timing::default();
-        let mut nodes = Nodes::new(has_failed.map(down).to_vec(), &timing);
+        let statuses = has_failed.map(|has_failed| down(has_failed.then_some(0)));
+        let mut nodes = Nodes::new(statuses.to_vec(), &timing);
         let before = snapshot(&nodes);
 
-        nodes.update(vec![reconnected(); 3], Time::ORIGIN, &timing);
+        let reconnected = up(FIRST_SESSION + 1, 0);
+        nodes.update(vec![reconnected; 3], Time::ORIGIN, &timing);
         diff(&before, &nodes, Time::ORIGIN).unwrap().ends_outage
     }
 

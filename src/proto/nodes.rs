@@ -506,7 +506,7 @@ impl Nodes {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     fn at(seconds: u64) -> Time {
@@ -514,7 +514,7 @@ mod tests {
     }
 
     /// A node whose incarnation `id` started at `start`, reached at 100 s.
-    fn up(id: u64, start: u64) -> Status {
+    pub(crate) fn up(id: u64, start: u64) -> Status {
         let incarnation = Incarnation {
             id: Some(id),
             earliest_start: at(start),
@@ -538,7 +538,8 @@ mod tests {
         }
     }
 
-    fn down(attempt: Option<u64>) -> Status {
+    /// A node that is down. `attempt` is when an attempt to connect has failed, if one has.
+    pub(crate) fn down(attempt: Option<u64>) -> Status {
         Status {
             session: Err(Cause::TimedOut),
             attempt: attempt.map(at),

@@ -293,6 +293,14 @@ async fn s9_a_sentinel_that_restarts_during_a_look_up_counts_once() {
     assert!(builder.connect().await.is_err());
 }
 
+/// Asserts that a client whose URL lists only `seed` finds no majority for the first shard.
+async fn assert_no_majority(cluster: &MemoryDeployment, seed: &str) {
+    let client = builder(cluster, 0, &[seed]).key_prefix("{b}");
+    let error = client.connect().await.unwrap_err().to_string();
+
+    assert!(error.contains("no majority of the shards"), "{error}");
+}
+
 /// As when a pod's IP address has passed to another pod.
 #[tokio::test(start_paused = true)]
 async fn s9_a_member_of_a_cluster_counts_once_under_two_addresses() {
@@ -300,13 +308,7 @@ async fn s9_a_member_of_a_cluster_counts_once_under_two_addresses() {
     point(&cluster, "memory-1", 0);
     cluster.server(2).stop();
 
-    let outcome = builder(&cluster, 0, &["memory-0"])
-        .key_prefix("{b}")
-        .connect()
-        .await;
-
-    let error = outcome.unwrap_err().to_string();
-    assert!(error.contains("no majority of the shards"), "{error}");
+    assert_no_majority(&cluster, "memory-0").await;
 }
 
 /// As when a primary's IP address has passed to a replica of another shard.
@@ -317,10 +319,7 @@ async fn s9_a_replica_at_the_address_of_a_shard_does_not_vote_for_it() {
     point(&cluster, "memory-1", replica_of_first_shard);
     cluster.server(2).stop();
 
-    let client = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}");
-    let error = client.connect().await.unwrap_err().to_string();
-
-    assert!(error.contains("no majority of the shards"), "{error}");
+    assert_no_majority(&cluster, "memory-0").await;
 }
 
 /// Redis 7.2 lists the hash slots while it is loading its data, but does not give its id.
@@ -368,10 +367,7 @@ async fn s9_a_seed_that_knows_only_one_shard_does_not_spare_the_poll() {
     cluster.server(1).stop();
     cluster.server(2).stop();
 
-    let client = builder(&cluster, 0, &["memory-3"]).key_prefix("{b}");
-    let error = client.connect().await.unwrap_err().to_string();
-
-    assert!(error.contains("no majority of the shards"), "{error}");
+    assert_no_majority(&cluster, "memory-3").await;
 }
 
 /// As while a cluster changes to host names, and only the seed has been given one so far.
@@ -388,10 +384,7 @@ async fn s9_shards_that_are_listed_without_an_address_do_not_spare_the_poll() {
         }
     });
 
-    let client = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}");
-    let error = client.connect().await.unwrap_err().to_string();
-
-    assert!(error.contains("no majority of the shards"), "{error}");
+    assert_no_majority(&cluster, "memory-0").await;
 }
 
 /// Makes all members list servers 4 and 5 as further primaries, and stops those two.
@@ -415,10 +408,7 @@ async fn s9_three_of_five_shards_are_no_majority_if_one_has_been_replaced() {
     add_two_unreachable_shards(&cluster);
     cluster.network.state().fleet.servers[0].view[1].primary = 3;
 
-    let client = builder(&cluster, 0, &["memory-2"]).key_prefix("{b}");
-    let error = client.connect().await.unwrap_err().to_string();
-
-    assert!(error.contains("no majority of the shards"), "{error}");
+    assert_no_majority(&cluster, "memory-2").await;
 }
 
 /// The primaries that the client knows are all replicas now, so it must learn the new ones.

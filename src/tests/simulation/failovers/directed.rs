@@ -432,6 +432,17 @@ fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
     });
 }
 
+/// Connects a new client on host 0 through the sentinels at `hosts`.
+async fn connect_to_sentinels(
+    stage: &Stage,
+    hosts: &str,
+) -> Result<FifoRedlock, crate::BuildError> {
+    let url = format!("redis+sentinel://{hosts}/{SERVICE}");
+    let mut builder = FifoRedlock::builder().nodes([url]);
+    builder.transport = Some(stage.network.transport(0));
+    builder.connect().await
+}
+
 #[test]
 fn s9_a_url_must_lead_to_a_majority_of_the_sentinels() {
     assert_kept(SENTINEL, async |stage| {
@@ -440,12 +451,7 @@ fn s9_a_url_must_lead_to_a_majority_of_the_sentinels() {
             let names = &mut stage.network.state().hosts[0].names;
             names.insert(name.to_owned(), servers.to_vec().into());
         };
-        let connect = async |hosts: &str| {
-            let url = format!("redis+sentinel://{hosts}/{SERVICE}");
-            let mut builder = FifoRedlock::builder().nodes([url]);
-            builder.transport = Some(stage.network.transport(0));
-            builder.connect().await
-        };
+        let connect = async |hosts: &str| connect_to_sentinels(stage, hosts).await;
 
         // One sentinel is no majority, even under two names.
         add_name("alias", &[first]);
@@ -474,11 +480,8 @@ fn s9_two_listed_sentinels_are_no_majority_if_they_know_of_five() {
     };
 
     assert_kept(setup, async |stage| {
-        let url = format!("redis+sentinel://memory-3,memory-4/{SERVICE}");
-        let mut builder = FifoRedlock::builder().nodes([url]);
-        builder.transport = Some(stage.network.transport(0));
-
-        let refusal = builder.connect().await.unwrap_err().to_string();
+        let outcome = connect_to_sentinels(stage, "memory-3,memory-4").await;
+        let refusal = outcome.unwrap_err().to_string();
 
         assert!(
             refusal.contains("only 2 of 5 known sentinels reply"),
