@@ -2,8 +2,8 @@
 //! owner of the node's hash slot.
 //!
 //! The client learns who the shards are from the cluster itself, and a single member may be wrong
-//! about that. So a vote counts only if it comes from a known member, only among primaries that agree
-//! on who the primaries are, and against the largest number of shards that any of them lists.
+//! about that. So a vote counts only if it comes from a known member, only among primaries that
+//! agree on who the primaries are, and against the largest number of shards that any of them lists.
 
 use std::{
     collections::BTreeSet,
@@ -182,7 +182,7 @@ impl Cluster {
         };
 
         // Without a poll, one member's word decides. A seed that is only cut off may then still be
-        // the primary for other clients. A seed that refuses connections has stopped, and cannot be.
+        // the primary for other clients. One that refuses connections has stopped, and cannot be.
         let have_seeds_stopped = cause == Cause::ConnectionRefused;
         if !known.allows_poll() && !have_seeds_stopped {
             return Err(cause);

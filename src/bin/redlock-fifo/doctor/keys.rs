@@ -173,8 +173,8 @@ impl Checker<'_> {
         for name in names {
             // The lock's four keys are followed by the semaphore's.
             let types = TYPES.into_iter().cycle();
-            for (key, expected_type) in keys_of_name(&self.nodes.key_prefix, name).iter().zip(types)
-            {
+            let derived = keys_of_name(&self.nodes.key_prefix, name);
+            for (key, expected_type) in derived.iter().zip(types) {
                 keys.push(Key {
                     name: self.with_hash_tag(key),
                     expected_type,
