@@ -19,7 +19,7 @@ use crate::{client::builder::Builder, settings::Credentials};
 /// | key | value |
 /// |---|---|
 /// | `nodes` | a list of URLs, or one string of URLs separated by commas |
-/// | `username`, `password` | text; these replace the credentials in the URLs |
+/// | `username`, `password` | text; these replace the credentials in the URLs, unless they are empty |
 /// | `client_name`, `key_prefix` | text |
 /// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `address_lag`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"` |
 /// | `fifo_retry_count`, `fifo_queue_length` | a number, or `"unlimited"` |
@@ -119,10 +119,13 @@ impl From<Config> for Builder {
 
 impl Builder {
     fn with_login(self, username: Option<&str>, password: Option<&Password>) -> Self {
-        // An environment variable that is set but empty names no user.
+        let password = password.map(|Password::Text(text)| text.as_str());
+
+        // An environment variable that is set but empty counts as missing.
         let username = username.filter(|name| !name.is_empty());
+        let password = password.filter(|text| !text.is_empty());
         let password = match (username, password) {
-            (_, Some(Password::Text(password))) => password.clone(),
+            (_, Some(password)) => password.to_owned(),
             (Some(_), None) => return self.refuse("username", "needs a password"),
             (None, None) => return self,
         };

@@ -116,6 +116,14 @@ async fn an_empty_username_needs_no_password() {
 }
 
 #[test]
+fn an_empty_password_leaves_the_urls_passwords_alone() {
+    let with = |line: &str| shown(read(&format!("nodes = 'redis://:secret@a'\n{line}")).unwrap());
+
+    assert_eq!(with("password = ''"), with(""));
+    assert_ne!(with("password = 'other'"), with(""));
+}
+
+#[test]
 fn a_password_is_never_shown() {
     let config =
         read("nodes = ['redis://:1234567@a', 'redis://:1234567@']\npassword = '1234567'").unwrap();
