@@ -17,7 +17,11 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
 
 /// Finds the moments at which a node replaces the ticket of `call` with one above the agreed one.
 fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
-    let quorum = history.settings_of(call).quorum;
+    let settings = history.settings_of(call);
+    let quorum = settings.quorum;
+    // A node refuses a command that has been under way for longer (R1).
+    let longest_way = 2 * settings.node_timeout;
+
     let mut tickets = Tickets::default();
     let mut found = Vec::new();
 
@@ -25,11 +29,11 @@ fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
         match note.what {
             What::Had(..) | What::Given(_) | What::Failed(..) => break,
             What::Recorded(_) => {
-                tickets.is_recorded = true;
+                tickets.first_round_ends = Some(note.at + longest_way);
                 tickets.look_for_agreement(quorum);
             }
             What::Votes { node, .. } => tickets.on_vote(node),
-            What::Out { node, why, .. } => tickets.on_out(node, why),
+            What::Out { node, why, .. } => tickets.on_out(node, why, note.at),
             What::Queues { node, ticket, .. } => {
                 if tickets.is_moved_back(node, ticket) {
                     let agreed = tickets.agreed;
@@ -52,8 +56,8 @@ fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
 /// The tickets that the nodes have for one call.
 #[derive(Default)]
 struct Tickets {
-    /// Whether `enqueue` has returned.
-    is_recorded: bool,
+    /// Until when a command of the first round may still run. `None` until `enqueue` has returned.
+    first_round_ends: Option<Ms>,
     agreed: Option<u64>,
     /// By node: the ticket that it has had last.
     current: BTreeMap<usize, u64>,
@@ -83,10 +87,11 @@ impl Tickets {
         self.voters.insert(node);
     }
 
-    fn on_out(&mut self, node: usize, why: Out) {
+    fn on_out(&mut self, node: usize, why: Out, now: Ms) {
         // A retried first round gets a new ticket if its place is gone.
         let is_place_gone = matches!(why, Out::Own | Out::Expired { vote: false, .. });
-        if is_place_gone && !self.is_recorded {
+        let may_be_first_round = self.first_round_ends.is_none_or(|end| now <= end);
+        if is_place_gone && may_be_first_round {
             self.current.remove(&node);
             return;
         }
@@ -100,7 +105,7 @@ impl Tickets {
 
     /// Takes the highest ticket for the agreed one, if a quorum has it.
     fn look_for_agreement(&mut self, quorum: usize) {
-        if !self.is_recorded || self.agreed.is_some() {
+        if self.first_round_ends.is_none() || self.agreed.is_some() {
             return;
         }
         // A request that was granted at once has no agreed ticket yet; the counter of a vote is
