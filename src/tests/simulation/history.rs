@@ -334,7 +334,13 @@ pub(super) enum What {
         up_since: Ms,
     },
     /// The call is in the queue on `node` with `ticket`.
-    Queues { call: u16, node: usize, ticket: u64 },
+    Queues {
+        call: u16,
+        node: usize,
+        ticket: u64,
+        /// The place comes from the old data of a restart, not from a command.
+        is_restored: bool,
+    },
     /// Neither vote nor ticket is left on `node`.
     Out { call: u16, node: usize, why: Out },
 

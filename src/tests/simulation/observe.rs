@@ -300,8 +300,7 @@ impl World {
         self.note_new_tickets(&change);
 
         for call in revived_places {
-            let ticket = change.new.places[&call].ticket;
-            self.note(What::Queues { call, node, ticket });
+            self.note_place(&change, call);
         }
     }
 
@@ -425,14 +424,21 @@ impl World {
 
     /// Notes the waiters that have joined the queue, or have got another ticket.
     fn note_new_tickets(&mut self, change: &Change<'_>) {
-        let node = change.node;
-
         for (&call, &Place { ticket, .. }) in &change.new.places {
             let old_place = change.old.places.get(&call);
             if old_place.is_none_or(|old| old.ticket != ticket) {
-                self.note(What::Queues { call, node, ticket });
+                self.note_place(change, call);
             }
         }
+    }
+
+    fn note_place(&mut self, change: &Change<'_>, call: u16) {
+        self.note(What::Queues {
+            call,
+            node: change.node,
+            ticket: change.new.places[&call].ticket,
+            is_restored: change.is_loss_of_data(),
+        });
     }
 
     fn note_expired(&mut self, change: &Change<'_>, call: u16, expiry: u64, is_vote: bool) {

@@ -250,6 +250,9 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
     let mut voters = BTreeSet::new();
     // The votes that the call may have had since it was last polled.
     let mut unused_votes = BTreeSet::new();
+    // The nodes that the call itself has left, for example because it was cut off (R2). A restart
+    // may bring its place there back, but nobody refreshes that place.
+    let mut left_nodes = BTreeSet::new();
 
     for note in history.of(call) {
         match note.what {
@@ -262,9 +265,20 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
             What::Votes { node, .. } => {
                 voters.insert(node);
                 unused_votes.insert(node);
+                left_nodes.remove(&node);
+            }
+            What::Queues {
+                node,
+                is_restored: false,
+                ..
+            } => {
+                left_nodes.remove(&node);
             }
             What::Out { node, why, .. } => {
                 voters.remove(&node);
+                if why == Out::Own {
+                    left_nodes.insert(node);
+                }
 
                 // Once granted, a request stops waiting until it is polled (C4). A grant may also
                 // have to be extended before the guard is handed out.
@@ -285,7 +299,7 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
                 };
                 // Before `queued_at`, the client may not have known that it was in the queue.
                 let healthy_as_waiter = healthy.min(note.at - queued_at);
-                if healthy_as_waiter > longest_excuse {
+                if healthy_as_waiter > longest_excuse && !left_nodes.contains(&node) {
                     let what = format!(
                         "the ticket of call {call} ran out on node {node}, which its client could reach for {healthy} ms"
                     );
