@@ -215,6 +215,7 @@ fn provider() -> Result<Arc<CryptoProvider>, BuildError> {
         #[cfg(feature = "tls-aws-lc-rs")]
         rustls::crypto::aws_lc_rs::default_provider(),
         #[cfg(any(feature = "tls-ring", feature = "cli"))]
+        #[allow(deprecated, reason = "ring lacks only post-quantum algorithms")]
         rustls::crypto::ring::default_provider(),
     ];
     let chosen = enabled.into_iter().next().map(Arc::new);
