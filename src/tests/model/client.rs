@@ -34,6 +34,8 @@ pub(super) struct Client {
     /// How many of its calls have failed; a longer outage counts as many.
     pub(super) mishaps: u8,
     pub(super) give_backs: u8,
+    /// The ticket in its last command.
+    pub(super) ticket: Option<u64>,
 }
 
 /// The link between a client and a server.
@@ -97,6 +99,7 @@ impl Client {
             is_paused: false,
             mishaps: 0,
             give_backs: 0,
+            ticket: None,
         }
     }
 
@@ -206,6 +209,7 @@ impl Client {
             };
             assert!(channel.open.is_none(), "R1: a second call to one node");
 
+            self.ticket = command.ticket;
             if command.op == Op::GiveBack {
                 self.give_backs = self.give_backs.saturating_add(1);
             }

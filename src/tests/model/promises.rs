@@ -19,6 +19,10 @@ use crate::proto::{
 /// More give-backs than a few rounds on five nodes need.
 const MANY: u8 = 25;
 
+/// How many microseconds a counter may be ahead of its clock. Time stands still between most
+/// actions, while each ticket raises the counter.
+const COUNTER_LEAD: u64 = 100;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Promise {
     /// S1, S6, S8: a writer is alone, and permits fit into the largest limit.
@@ -136,8 +140,7 @@ impl World {
             .expect(Promise::SplitsResolve, client.give_backs < MANY);
 
         // A new lease may rest on a bare quorum, which one restart breaks.
-        let has_restarted = self.servers.iter().any(|server| server.restarts > 0);
-        let may_be_lost = client.mishaps > 1 || has_restarted;
+        let may_be_lost = client.mishaps > 1 || self.has_restarted();
         self.record
             .expect(Promise::LeaseSurvives, may_be_lost || !client.is(is_lost));
     }
@@ -181,12 +184,38 @@ impl World {
             let is_there = client.mishaps <= 1 && self.scenario.lazy != Some(other);
             let was_ahead = (self.record.behind[me] >> other) & 1 == 1;
             let is_passed = was_ahead && client.is(Request::waits);
-            self.record.expect(Promise::Order, !(is_passed && is_there));
+            let is_unfair = is_passed && is_there && !self.is_first_by_clocks(me, other);
+            self.record.expect(Promise::Order, !is_unfair);
         }
 
         // These have served their purpose, and would only tell equal states apart.
         self.record.least[me] = 0;
         self.record.behind[me] = 0;
+    }
+
+    /// Whether a restart explains why `later` has a ticket that is not above that of `earlier` (F1).
+    ///
+    /// A node that has lost its counter continues from its clock. That orders two requests only if
+    /// the time between them exceeds the difference between the clocks.
+    fn is_first_by_clocks(&self, later: usize, earlier: usize) -> bool {
+        let tickets = self.clients[later].ticket.zip(self.clients[earlier].ticket);
+        let Some((later_ticket, earlier_ticket)) = tickets else {
+            return false;
+        };
+        if !self.has_restarted() || later_ticket > earlier_ticket {
+            return false;
+        }
+
+        let readings = self
+            .servers
+            .iter()
+            .map(|server| server.clock(self.now).micros);
+        let skew = readings.clone().max().unwrap_or(0) - readings.min().unwrap_or(0);
+        earlier_ticket - later_ticket <= skew + COUNTER_LEAD
+    }
+
+    fn has_restarted(&self) -> bool {
+        self.servers.iter().any(|server| server.restarts > 0)
     }
 
     /// Checks the promises that can be judged only at the end of a run.
