@@ -38,28 +38,27 @@ pub struct Fleet {
 impl Fleet {
     pub async fn of_pair(pair: &Pair, size: usize) -> Result<Self> {
         let port = pair.address.port;
-        Self::connect(&url(port), size, Route::Address { port }).await
+        Ok(Self {
+            clients: connect(&url(port), size).await?,
+            route: Route::Address { port },
+        })
     }
 
     pub async fn of_group(group: &Group, size: usize) -> Result<Self> {
         let port = group.sentinels[0].port();
-        Self::connect(&group.url(), size, Route::Sentinel { port }).await
+        Ok(Self {
+            clients: connect(&group.url(), size).await?,
+            route: Route::Sentinel { port },
+        })
     }
 
     pub async fn of_cluster(cluster: &Cluster, size: usize) -> Result<Self> {
-        let ports = cluster.members().map(Server::port).collect();
-        // The record's hash tag puts this key into the locks' hash slot.
+        let clients = connect(&cluster.shards[0].primary.url(), size).await?;
+
+        // The record exists only now. Its hash tag puts this key into the locks' hash slot.
         let key = format!("{}:plain", cluster.record());
-
-        let url = cluster.shards[0].primary.url();
-        Self::connect(&url, size, Route::Cluster { ports, key }).await
-    }
-
-    async fn connect(url: &str, size: usize, route: Route) -> Result<Self> {
-        let mut clients = Vec::new();
-        for _ in 0..size {
-            clients.push(FifoRedlock::connect(url).await?);
-        }
+        let ports = cluster.members().map(Server::port).collect();
+        let route = Route::Cluster { ports, key };
         Ok(Self { clients, route })
     }
 
@@ -97,4 +96,12 @@ impl Fleet {
             "{name} | {plain} | {fresh} | {busy} | {lease} | {order}"
         ))
     }
+}
+
+async fn connect(url: &str, count: usize) -> Result<Vec<FifoRedlock>> {
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        clients.push(FifoRedlock::connect(url).await?);
+    }
+    Ok(clients)
 }
