@@ -19,7 +19,7 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
 fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
     let settings = history.settings_of(call);
     let quorum = settings.quorum;
-    // A node refuses a command that has been under way for longer (R1).
+    // A node refuses a command after one timeout (R1), by a clock that the client knows roughly.
     let longest_way = 2 * settings.node_timeout;
 
     let mut tickets = Tickets::default();
@@ -89,9 +89,12 @@ impl Tickets {
 
     fn on_out(&mut self, node: usize, why: Out, now: Ms) {
         // A retried first round gets a new ticket if its place is gone.
-        let is_place_gone = matches!(why, Out::Own | Out::Expired { vote: false, .. });
-        let may_be_first_round = self.first_round_ends.is_none_or(|end| now <= end);
-        if is_place_gone && may_be_first_round {
+        let has_expired = matches!(why, Out::Expired { vote: false, .. });
+        let may_get_new_ticket = match self.first_round_ends {
+            None => has_expired || why == Out::Own,
+            Some(end) => has_expired && now <= end,
+        };
+        if may_get_new_ticket {
             self.current.remove(&node);
             return;
         }
