@@ -34,7 +34,7 @@ pub(super) struct Client {
     /// How many of its calls have failed; a longer outage counts as many.
     pub(super) mishaps: u8,
     pub(super) give_backs: u8,
-    /// The ticket in its last command.
+    /// The first ticket that it has sent. A request that took another one would have no excuse.
     pub(super) ticket: Option<u64>,
 }
 
@@ -209,7 +209,7 @@ impl Client {
             };
             assert!(channel.open.is_none(), "R1: a second call to one node");
 
-            self.ticket = command.ticket;
+            self.ticket = self.ticket.or(command.ticket);
             if command.op == Op::GiveBack {
                 self.give_backs = self.give_backs.saturating_add(1);
             }

@@ -66,6 +66,8 @@ pub(super) struct Record {
     least: [u64; 4],
     /// For each client, one bit for each client that it must not pass.
     behind: [u8; 4],
+    /// One bit for each client that was waiting on a node when that node restarted.
+    forgotten: u8,
 }
 
 impl Record {
@@ -140,7 +142,8 @@ impl World {
             .expect(Promise::SplitsResolve, client.give_backs < MANY);
 
         // A new lease may rest on a bare quorum, which one restart breaks.
-        let may_be_lost = client.mishaps > 1 || self.has_restarted();
+        let has_restarted = self.servers.iter().any(|server| server.restarts > 0);
+        let may_be_lost = client.mishaps > 1 || has_restarted;
         self.record
             .expect(Promise::LeaseSurvives, may_be_lost || !client.is(is_lost));
     }
@@ -157,6 +160,15 @@ impl World {
             let is_recorded = client.is(|request| request.waits() && request.recorded().is_some());
             if is_recorded && !self.fit([me, other].into_iter()) {
                 self.record.behind[me] |= 1 << other;
+            }
+        }
+    }
+
+    /// Notes the waiters that `node` is about to forget.
+    pub(super) fn note_restart(&mut self, node: usize) {
+        for me in 0..self.clients.len() {
+            if self.clients[me].is(Request::waits) && self.has(me, node) != Has::Nothing {
+                self.record.forgotten |= 1 << me;
             }
         }
     }
@@ -202,7 +214,8 @@ impl World {
         let Some((later_ticket, earlier_ticket)) = tickets else {
             return false;
         };
-        if !self.has_restarted() || later_ticket > earlier_ticket {
+        let is_forgotten = (self.record.forgotten >> earlier) & 1 == 1;
+        if !is_forgotten || later_ticket > earlier_ticket {
             return false;
         }
 
@@ -212,10 +225,6 @@ impl World {
             .map(|server| server.clock(self.now).micros);
         let skew = readings.clone().max().unwrap_or(0) - readings.min().unwrap_or(0);
         earlier_ticket - later_ticket <= skew + COUNTER_LEAD
-    }
-
-    fn has_restarted(&self) -> bool {
-        self.servers.iter().any(|server| server.restarts > 0)
     }
 
     /// Checks the promises that can be judged only at the end of a run.

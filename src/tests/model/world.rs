@@ -201,6 +201,7 @@ impl World {
 
     /// Restarts a server, which breaks its connections. No command sent before can run afterwards.
     fn restart(&mut self, node: usize) {
+        self.note_restart(node);
         self.servers[node].restart(self.now);
 
         for me in 0..self.clients.len() {
