@@ -7,7 +7,7 @@
 //! ```
 //!
 //! It needs `redis-server`, and leaves PostgreSQL and etcd out if they are not installed. `publish`
-//! takes half an hour, and needs them both, and `valgrind` too.
+//! takes 25 minutes, and needs them both, and `valgrind` too.
 
 #![allow(
     clippy::disallowed_methods,
