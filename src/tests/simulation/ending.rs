@@ -153,7 +153,7 @@ pub(super) fn time_to_expire(history: &History) -> Duration {
     // A queue lasts twice as long as its last place, which may be a holder's. The stale entries of
     // a node that lost its last second expire with the queue.
     let queue_lifetime = 2 * longest_entry + ephemeral_ttl;
-    let in_flight = 2 * history.settings.node_timeout;
+    let in_flight = history.settings.max_in_flight();
     Duration::from_millis(queue_lifetime + in_flight + MARGIN)
 }
 

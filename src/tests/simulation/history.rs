@@ -81,6 +81,12 @@ impl Settings {
         self.ephemeral_ttl / 3 + 2 * self.poll_interval + 2 * self.node_timeout + 4 * self.delay
     }
 
+    /// How long after it was sent a command may still run (R1). Its deadline is one timeout away,
+    /// but on the node's clock, which the client knows only roughly.
+    pub(super) fn max_in_flight(&self) -> Ms {
+        2 * self.node_timeout
+    }
+
     /// The longest round trip on a healthy link, plus the timer granularity.
     pub(super) fn round_trip(&self) -> Ms {
         2 * self.delay + 1

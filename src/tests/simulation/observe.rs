@@ -203,8 +203,7 @@ impl World {
     /// S4: a batch that arrives long after its deadline creates no vote and no place (R1). Its
     /// effects are the notes from `first_note` on.
     fn check_deadline(&mut self, exchange: &Exchange, first_note: usize) {
-        // The deadline is on the node's clock, which the client knows only roughly.
-        let latest = 2 * self.history.own[exchange.host].node_timeout;
+        let latest = self.history.own[exchange.host].max_in_flight();
         let took = self.now() - exchange.sent.as_millis() as Ms;
         if took <= latest {
             return;

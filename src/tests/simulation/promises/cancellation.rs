@@ -19,9 +19,6 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
 fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
     let settings = history.settings_of(call);
     let quorum = settings.quorum;
-    // A node refuses a command after one timeout (R1), by a clock that the client knows roughly.
-    let longest_way = 2 * settings.node_timeout;
-
     let mut tickets = Tickets::default();
     let mut found = Vec::new();
 
@@ -29,7 +26,7 @@ fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
         match note.what {
             What::Had(..) | What::Given(_) | What::Failed(..) => break,
             What::Recorded(_) => {
-                tickets.first_round_ends = Some(note.at + longest_way);
+                tickets.first_round_ends = Some(note.at + settings.max_in_flight());
                 tickets.look_for_agreement(quorum);
             }
             What::Votes { node, .. } => tickets.on_vote(node),
