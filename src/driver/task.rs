@@ -179,7 +179,7 @@ fn deliver(table: &Table, call: Completed, calls: &Calls) {
         Ok(replies) => table.deliver(&batch, replies.into_iter()),
         // A server refuses a whole call if the user may not access one of its keys. The other
         // leases must survive, so each command is sent again by itself.
-        Err(Cause::Refused(code)) if code == "NOPERM" && batch.commands.len() > 1 => {
+        Err(Cause::Refused { code, .. }) if code == "NOPERM" && batch.commands.len() > 1 => {
             for single in batch.split() {
                 calls.push(send(table, single));
             }

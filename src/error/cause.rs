@@ -24,9 +24,10 @@ pub enum Cause {
     /// The connection broke with the command in flight, so the command may have run.
     #[error("the connection broke")]
     Broken,
-    /// The server replied with this error code.
-    #[error("the server refuses commands with {0}{meaning}", meaning = meaning(.0))]
-    Refused(String),
+    /// The server replied with this error code. `is_echoed` says that a script has reported it along
+    /// with the call's number. A plain error reply has no number, and may be another call's (S11).
+    #[error("the server refuses commands with {code}{}", meaning(code))]
+    Refused { code: String, is_echoed: bool },
     /// One of the lock's keys has no expiry, or the wrong type.
     #[error(
         "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another \
@@ -56,7 +57,10 @@ pub enum Cause {
 impl Cause {
     /// The error of a server whose term as the primary is over.
     pub(crate) fn deposed() -> Self {
-        Self::Refused("READONLY".to_owned())
+        Self::Refused {
+            code: "READONLY".to_owned(),
+            is_echoed: false,
+        }
     }
 
     /// Turns the failure of one attempt into the reason why the node is down. Unlike the failure
@@ -76,13 +80,13 @@ impl Cause {
 
     /// Whether the server reports that its keys have moved to another server.
     pub(crate) fn is_deposed(&self) -> bool {
-        matches!(self, Self::Refused(code) if code == "READONLY" || code == "MOVED")
+        matches!(self, Self::Refused { code, .. } if code == "READONLY" || code == "MOVED")
     }
 
-    /// Whether the command has certainly not run. A bare `ERR` may be a proxy's timeout.
+    /// Whether the command has certainly not run. Only the script itself can tell.
     pub(crate) fn has_not_run(&self) -> bool {
         match self {
-            Self::Refused(code) => code != "ERR",
+            Self::Refused { code, is_echoed } => *is_echoed && code != "ERR",
             Self::Late => true,
             _ => false,
         }
@@ -92,7 +96,7 @@ impl Cause {
     pub(crate) fn is_lasting(&self) -> bool {
         match self {
             Self::WrongServer(_) | Self::NotALock => true,
-            Self::Refused(code) => code == "NOPERM",
+            Self::Refused { code, .. } => code == "NOPERM",
             _ => false,
         }
     }
@@ -127,6 +131,9 @@ pub enum Down {
     #[cfg_attr(not(feature = "tls"), allow(dead_code))]
     #[error("the server does not answer the TLS handshake (if this port has no TLS, use redis://)")]
     NoTlsReply,
+    /// The test push of a handshake has shifted the replies (Valkey issue 4231).
+    #[error("the server sends a notification as if it were a reply")]
+    TornPush,
     #[error(transparent)]
     Ended(SessionEnd),
     #[error("the client's background task has ended")]

@@ -57,8 +57,8 @@ impl NodeError {
             Cause::TimedOut | Cause::TimeLimit | Cause::Late | Cause::HoldNotStored => {
                 NodeErrorKind::TimedOut
             }
-            Cause::Refused(code) if code == "NOPERM" => NodeErrorKind::PermissionDenied,
-            Cause::Refused(_) => NodeErrorKind::Refused,
+            Cause::Refused { code, .. } if code == "NOPERM" => NodeErrorKind::PermissionDenied,
+            Cause::Refused { .. } => NodeErrorKind::Refused,
             Cause::RestartGrace { .. } | Cause::Failover { .. } => NodeErrorKind::Paused,
             Cause::NoLease => NodeErrorKind::NoLease,
             Cause::NotALock | Cause::ClockAhead => NodeErrorKind::Misconfigured,
@@ -74,7 +74,7 @@ impl NodeError {
     /// The server's error code, such as `OOM`, if it has refused a command.
     pub fn code(&self) -> Option<&str> {
         match self.cause.root() {
-            Cause::Refused(code) => Some(code),
+            Cause::Refused { code, .. } => Some(code),
             _ => None,
         }
     }

@@ -51,7 +51,13 @@ fn io_failure(error: &RedisError) -> Cause {
 pub(super) fn in_script(message: &str) -> Cause {
     let message = without_location(message).unwrap_or(message);
     let code = message.split(' ').next().unwrap_or_default();
-    refusal(code, "")
+    match refusal(code, "") {
+        Cause::Refused { code, .. } => Cause::Refused {
+            code,
+            is_echoed: true,
+        },
+        other => other,
+    }
 }
 
 /// The rest of a `message` that begins with a source location. Redis 6 words some messages that
@@ -193,7 +199,10 @@ fn refusal(code: &str, detail: &str) -> Cause {
         // The server's text is not passed on, so name the command that every call for a lock uses.
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
         "WRONGTYPE" => Cause::NotALock,
-        _ => Cause::Refused(sanitized(code).to_owned()),
+        _ => Cause::Refused {
+            code: sanitized(code).to_owned(),
+            is_echoed: false,
+        },
     }
 }
 
@@ -240,7 +249,10 @@ mod tests {
     #[test]
     fn a_refusal_is_known_by_its_code() {
         let wrong = Cause::WrongServer;
-        let code = |code: &str| Cause::Refused(code.to_owned());
+        let code = |code: &str| Cause::Refused {
+            code: code.to_owned(),
+            is_echoed: false,
+        };
         let cases = [
             ("OOM command not allowed", code("OOM")),
             ("BUSY a script runs", code("BUSY")),
@@ -300,7 +312,14 @@ mod tests {
             &long,
         ] {
             let error = failure(&refused(line));
-            assert_eq!(error, Cause::Refused("ERR".to_owned()), "{line}");
+            assert_eq!(
+                error,
+                Cause::Refused {
+                    code: "ERR".to_owned(),
+                    is_echoed: false
+                },
+                "{line}"
+            );
         }
     }
 

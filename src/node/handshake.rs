@@ -13,7 +13,7 @@ use super::{
     transport::Connection,
 };
 use crate::{
-    error::{Cause, WrongServer},
+    error::{Cause, Down, WrongServer},
     proto::{
         id::digest,
         nodes::{Incarnation, NodeClock},
@@ -115,9 +115,9 @@ pub(super) async fn handshake(
     })
 }
 
-/// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a
+/// Asks a primary who it is, over a connection that the crate opened. This is far cheaper than a
 /// handshake.
-pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, Cause> {
+pub(super) async fn identify(connection: &Connection) -> Result<Identity, Cause> {
     let commands = vec![info::command("server"), info::command("replication")];
     let replies = round_trip(connection, commands).await?;
     let [server, replication] = replies.try_into().map_err(|_| error::not_redis())?;
@@ -126,7 +126,7 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, Ca
     if identity.is_replica {
         return Err(Cause::Replica);
     }
-    Ok(identity.run_id)
+    Ok(identity)
 }
 
 /// Sends `commands` together to a server that may not be Redis at all.
@@ -176,7 +176,6 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
         empty_write(connection, context),
         exists(connection, &record_key),
     ];
-    commands.extend(Script::PRELOADED.map(Script::load));
     if sets_name {
         let mut set_name = cmd("CLIENT");
         set_name.arg("SETNAME").arg(&*context.connection_name);
@@ -186,8 +185,16 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
         commands.push(cmd("CLUSTER").arg("MYID").clone());
     }
 
-    // The replies come in the order of the commands.
-    let mut replies = round_trip(connection, commands).await?.into_iter();
+    let first_load = commands.len();
+    commands.extend(Script::PRELOADED.map(Script::load));
+
+    let mut replies = round_trip(connection, commands).await?;
+    if are_shifted(&replies, first_load) {
+        return Err(Cause::Garbled);
+    }
+    let loads = replies.split_off(first_load.min(replies.len()));
+
+    let mut replies = replies.into_iter();
     let mut next = || replies.next().ok_or_else(error::not_redis);
     let server = next()?;
     let replication = next()?;
@@ -195,10 +202,7 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
     let time = next()?;
     let write = next()?;
     let record_exists = next()?;
-    let mut loads = Vec::new();
-    for _ in Script::PRELOADED {
-        loads.push(next()?);
-    }
+
     if sets_name {
         // Only operators read the name, so the server may refuse it.
         replies.next();
@@ -218,6 +222,18 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
         loads,
         member_id,
     })
+}
+
+/// Whether the hash of the first preloaded script has come back at another index than its command
+/// had. That hash serves as an echo for all the replies before it (S11).
+fn are_shifted(replies: &[RedisResult<Value>], first_load: usize) -> bool {
+    let hash = Script::PRELOADED[0].hash();
+    let is_hash =
+        |reply: &RedisResult<Value>| reply.as_ref().ok().and_then(codec::text) == Some(hash);
+    replies
+        .iter()
+        .position(is_hash)
+        .is_some_and(|index| index != first_load)
 }
 
 /// Identifies the server's process, and bounds the time of its start, from which the wait after a
@@ -249,7 +265,11 @@ pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
 
 /// Why the server refused an [`empty_write`], if it did.
 pub(super) fn refusal(reply: RedisResult<Value>) -> Option<Cause> {
-    let error = reply.err()?;
+    let error = match reply {
+        Ok(Value::Nil) => return None,
+        Ok(_) => return Some(Cause::Garbled),
+        Err(error) => error,
+    };
 
     // A user who may not access this key may still access the real lock keys.
     if error.code() == Some("NOPERM") {
@@ -291,6 +311,11 @@ async fn check_abilities(
         is_watched(connection, identity),
     )
     .await;
+
+    // The replies were still in step for the subscription, so the probe's own push has shifted them.
+    if subscribed == Ok(true) && heard == Err(Cause::Garbled) {
+        return Err(Down::TornPush.into());
+    }
 
     key_access?;
     error::required(loaded, "script|load")?;
@@ -348,6 +373,10 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause
     if error.code() == Some("NOPERM") && !error::is_forbidden(&error) {
         return Ok(true);
     }
+    // The first round trip has shown that this is Redis, so the reply was only misplaced.
+    if error::failure(&error) == Cause::Garbled {
+        return Err(Cause::Garbled);
+    }
     if error::spans_shards(&error) {
         return Err(error::unsupported(
             "the service spreads keys over shards, and a script cannot span them (give all \
@@ -360,7 +389,10 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause
 /// Parses the reply of `handshake.lua`: whether scripts can publish to the client, or else the
 /// first command that has failed.
 fn read_probe(reply: &Value) -> Result<bool, Cause> {
-    let text = codec::text(reply).ok_or_else(error::not_redis)?;
+    let Some([finding]) = codec::array(reply) else {
+        return Err(error::not_redis());
+    };
+    let text = codec::text(finding).ok_or_else(error::not_redis)?;
     let (command, reason) = match text.split_once(' ').unwrap_or((text, "")) {
         ("", "") => return Ok(true),
         ("unheard", "") => return Ok(false),

@@ -99,7 +99,7 @@ impl Identity {
         server: RedisResult<Value>,
         replication: RedisResult<Value>,
     ) -> Result<Self, Cause> {
-        let server = info_text(&error::required(server, "info")?)?;
+        let server = text(&error::required(server, "info")?)?;
         let replication = error::required(replication, "info")?;
         check_version(&server)?;
 
@@ -111,7 +111,7 @@ impl Identity {
             ));
         }
 
-        let replication = info_text(&replication)?;
+        let replication = text(&replication)?;
         let run_id = field(&server, "run_id");
 
         Ok(Self {
@@ -163,7 +163,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Parses a reply to `INFO replication`. Returns `None` if fields are missing, as on some managed
 /// services.
 pub(super) fn replication(reply: &Value) -> Option<Replication> {
-    parse_replication(&info_text(reply).ok()?)
+    parse_replication(&text(reply).ok()?)
 }
 
 /// Parses the text of the section *replication*.
@@ -220,22 +220,20 @@ fn parse_replica(line: &str) -> Option<Replica> {
 
 /// A word that changes whenever a replica attaches or leaves: how many replicas there are, and how
 /// often one has attached. `None` if this reply to `INFO stats` lacks the counts.
-pub(super) fn attachments(replication: &Replication, stats: &Value) -> Option<String> {
-    let stats = info_text(stats).ok()?;
-
+pub(super) fn attachments(replication: &Replication, stats: &str) -> Option<String> {
     let replicas = replication.replicas.len();
-    let full_syncs: u64 = number_field(&stats, "sync_full")?;
-    let partial_syncs: u64 = number_field(&stats, "sync_partial_ok")?;
+    let full_syncs: u64 = number_field(stats, "sync_full")?;
+    let partial_syncs: u64 = number_field(stats, "sync_partial_ok")?;
     Some(format!("{replicas}/{full_syncs}/{partial_syncs}"))
 }
 
 /// Whether this reply to `INFO server` comes from the incarnation `run_id`.
 pub(super) fn has_run_id(reply: &Value, run_id: &str) -> bool {
-    info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
+    text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
 }
 
 /// The text of a reply to `INFO`.
-fn info_text(reply: &Value) -> Result<String, Cause> {
+pub(super) fn text(reply: &Value) -> Result<String, Cause> {
     match reply {
         // The reply includes the path of the server's binary, which need not be UTF-8.
         Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
@@ -308,7 +306,7 @@ impl Eviction {
     /// Reads the section *memory*. A missing value is no reason to refuse a node or to warn: a
     /// proxy may not know the section.
     pub(super) fn of(memory: RedisResult<Value>) -> Option<Self> {
-        let memory = info_text(&memory.ok()?).ok()?;
+        let memory = text(&memory.ok()?).ok()?;
         let policy = field(&memory, "maxmemory_policy").filter(|policy| is_policy(policy))?;
         let maxmemory = number_field(&memory, "maxmemory")?;
 

@@ -89,7 +89,7 @@ impl NodeLog {
         let expects_pushes = session.endpoint.can_push() || is_supplied;
         if expects_pushes && !found.listens && !self.has_warned.is_polled {
             self.has_warned.is_polled = true;
-            telemetry::polled(&self.name, is_supplied);
+            telemetry::polled(&self.name, is_supplied, session.tears_pushes);
         }
 
         if found.replication.is_none() && !self.has_warned.hides_replication {

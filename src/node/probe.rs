@@ -64,6 +64,8 @@ pub struct ProbedServer {
     pub look_up_time: Duration,
     /// Whether waiters would have to poll the server.
     pub is_polled: bool,
+    /// Whether that is because the server tears pushes.
+    pub tears_pushes: bool,
     /// Whether sentinels watch the server.
     pub is_watched: bool,
     /// Why the server refuses writes, if it does.
@@ -196,7 +198,10 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
     let attachments = attachments(&primary.session, context).await;
 
     let Session {
-        found, connection, ..
+        found,
+        connection,
+        tears_pushes,
+        ..
     } = primary.session;
     let tag = connection.tag().unwrap_or_default().to_owned();
     let supplied_error = || error::unsupported("a supplied connection cannot be examined");
@@ -224,6 +229,7 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
         tag,
         look_up_time,
         is_polled: !found.listens,
+        tears_pushes,
         is_watched: found.is_watched,
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
@@ -309,7 +315,10 @@ async fn attachments(session: &Session, context: &Context) -> Option<String> {
     let Ok(Ok(stats)) = reply else {
         return None;
     };
-    info::attachments(session.found.replication.as_ref()?, &stats)
+    info::attachments(
+        session.found.replication.as_ref()?,
+        &info::text(&stats).ok()?,
+    )
 }
 
 /// Fails if further connections to `endpoint` lead to a server with another `run_id`. A connection
@@ -333,8 +342,9 @@ async fn fetch_run_id(endpoint: &Endpoint, context: &Context) -> Result<Option<S
     let connection = endpoint.open_resolved(context).await?;
 
     let limit = endpoint.connect_timeout(context);
-    let outcome = timeout(limit, handshake::run_id(&connection)).await;
-    outcome.unwrap_or(Err(Cause::TimedOut))
+    let outcome = timeout(limit, handshake::identify(&connection)).await;
+    let identity = outcome.unwrap_or(Err(Cause::TimedOut))?;
+    Ok(identity.run_id)
 }
 
 /// Tries to use a `replica` of `primary`, within the time limit of a connection attempt.

@@ -26,7 +26,7 @@ use super::{
     transport::{Connection, Endpoint, OnPush},
 };
 use crate::{
-    error::{Cause, SessionEnd, WrongServer},
+    error::{Cause, Down, SessionEnd, WrongServer},
     proto::{nodes::NodeClock, time::Time},
     runtime::{Clock, lock},
 };
@@ -39,6 +39,8 @@ pub(super) struct Session {
     pub(super) id: u64,
     pub(super) found: ServerInfo,
     pub(super) liveness: Arc<Liveness>,
+    /// Whether the session does without pushes because the server tears them.
+    pub(super) tears_pushes: bool,
     /// The best reading of the server's clock.
     node_clock: Mutex<NodeClock>,
     /// The write that a heartbeat sends.
@@ -52,24 +54,32 @@ pub(super) struct Session {
 
 impl Session {
     /// Connects to a resolved `endpoint` and performs the handshake. The session has pushes, unless
-    /// the server does not let the client subscribe. A push is dropped if `counts_push` returns
-    /// false when it arrives.
+    /// the server does not let the client subscribe, or tears them. A push is dropped if
+    /// `counts_push` returns false when it arrives.
     pub(super) async fn open(
         endpoint: &Endpoint,
         id: u64,
         context: &Context,
         counts_push: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<Self, Cause> {
+        let mut tears_pushes = false;
         if endpoint.can_push() {
             let counts_push: Option<CountsPush> = Some(Box::new(counts_push));
-            if let Some(session) = Self::open_in_time(endpoint, id, context, counts_push).await? {
-                return Ok(session);
+            match Self::open_in_time(endpoint, id, context, counts_push).await {
+                Ok(Some(session)) => return Ok(session),
+                Ok(None) => {}
+                Err(Cause::Down(Down::TornPush)) => tears_pushes = true,
+                Err(cause) => return Err(cause),
             }
         }
 
         // Without pushes, the waiters poll this node.
         let session = Self::open_in_time(endpoint, id, context, None).await?;
-        session.ok_or(Cause::Broken)
+        let session = session.ok_or(Cause::Broken)?;
+        Ok(Self {
+            tears_pushes,
+            ..session
+        })
     }
 
     /// Like [`try_open`](Self::try_open), within the time limit of a connection attempt.
@@ -121,6 +131,7 @@ impl Session {
             refusal: Mutex::new(found.refusal.clone()),
             found,
             liveness,
+            tears_pushes: false,
             clock: context.clock,
             node_timeout: timing.node_timeout,
             drift: timing.clock_drift_factor,
@@ -143,12 +154,11 @@ impl Session {
             return reply.map_err(|error| self.on_error(&error));
         };
 
-        let call = invocation.encode(pinned.hash(), self.connection.tag());
-        match self.connection.request(&call).await {
+        match self.connection.run(invocation, pinned.hash()).await {
             Ok(reply) => Ok(reply),
             // Box this rare path, so that it does not enlarge the future of every call.
             Err(error) if error.code() == Some("NOSCRIPT") => {
-                Box::pin(self.reload_and_run(pinned, call)).await
+                Box::pin(self.reload_and_run(pinned, invocation)).await
             }
             Err(error) => Err(self.on_error(&error)),
         }
@@ -163,9 +173,13 @@ impl Session {
         }
     }
 
-    /// Repeats a `call` that got `NOSCRIPT`. Either the server does not have the script loaded, or
+    /// Repeats a call that got `NOSCRIPT`. Either the server does not have the script loaded, or
     /// another server has replied, so this first checks that the server is still the same.
-    async fn reload_and_run(&self, script: &PinnedScript, call: Cmd) -> Result<Value, Cause> {
+    async fn reload_and_run(
+        &self,
+        script: &PinnedScript,
+        invocation: &Invocation,
+    ) -> Result<Value, Cause> {
         // A call with a short deadline may always be dropped before it reloads the script. The
         // session must end then, so that the next handshake loads it.
         let guard = EndOnDrop(&self.liveness);
@@ -174,7 +188,10 @@ impl Session {
         self.expect_same_incarnation(&server)?;
         guard.disarm();
 
-        let reply = self.connection.load_and_run(script.load(), call).await;
+        let reply = self
+            .connection
+            .load_and_run(script.load(), invocation, script.hash())
+            .await;
         reply.map_err(|error| self.on_error(&error))
     }
 
@@ -210,8 +227,6 @@ impl Session {
         let answers = match invocation.answers(reply, learn_clock) {
             Ok(answers) => answers,
             Err(failure) => {
-                // A reply of the wrong shape ends the session. It may be another call's, so later
-                // replies may be shifted too.
                 self.on_failure(&failure);
                 return Err(failure);
             }
@@ -240,8 +255,8 @@ impl Session {
         let received = self.clock.now();
         self.liveness.heard(received);
 
-        let time = replies.next().and_then(Result::ok);
-        if let Some(millis) = time.as_ref().and_then(codec::time) {
+        if let Ok(time) = replies.next()? {
+            let millis = self.expect_shape(codec::time(&time)).ok()?;
             self.learn_clock(millis, sent, received);
         }
 
@@ -286,6 +301,15 @@ impl Session {
     }
 
     // ---- What a call shows of the server
+
+    /// Takes the `parsed` reply to a plain command, and ends the session if that had the wrong shape.
+    /// It may be another command's reply, so the later ones may be shifted too.
+    pub(super) fn expect_shape<T>(&self, parsed: Option<T>) -> Result<T, Cause> {
+        if parsed.is_none() {
+            self.liveness.lose(SessionEnd::Garbled);
+        }
+        parsed.ok_or(Cause::Garbled)
+    }
 
     /// Classifies an error from redis-rs, and ends the session if the connection is unusable.
     fn on_error(&self, error: &RedisError) -> Cause {

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 #[cfg(feature = "tls")]
 use super::tls;
 use super::{
-    codec::Invocation,
+    codec::{CallNumber, Invocation},
     context::Context,
     error, info,
     socket::{self, Stream},
@@ -297,18 +297,33 @@ impl Connection {
 
     /// Runs a script, and loads it if the server has forgotten it.
     pub(super) async fn invoke(&self, invocation: &Invocation) -> RedisResult<Value> {
-        let call = invocation.encode(invocation.script.hash(), self.tag());
-        match self.request(&call).await {
+        let script = invocation.script;
+        match self.run(invocation, script.hash()).await {
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 // Box this rare path, so that it does not enlarge the future of every call.
-                Box::pin(self.load_and_run(invocation.script.load(), call)).await
+                Box::pin(self.load_and_run(script.load(), invocation, script.hash())).await
             }
             reply => reply,
         }
     }
 
-    /// Loads a script and calls it in one pipeline, so that no flush comes between the two.
-    pub(super) async fn load_and_run(&self, load: Cmd, call: Cmd) -> RedisResult<Value> {
+    /// Runs the script that the server knows by `hash`, and accepts only this call's result (S11).
+    pub(super) async fn run(&self, invocation: &Invocation, hash: &str) -> RedisResult<Value> {
+        let number = CallNumber::draw();
+        let call = invocation.encode(hash, self.tag(), number);
+        number.accept(self.request(&call).await?)
+    }
+
+    /// Like [`run`](Self::run), but loads the script in the same pipeline, so that no flush comes
+    /// between the two.
+    pub(super) async fn load_and_run(
+        &self,
+        load: Cmd,
+        invocation: &Invocation,
+        hash: &str,
+    ) -> RedisResult<Value> {
+        let number = CallNumber::draw();
+        let call = invocation.encode(hash, self.tag(), number);
         let mut replies = self.requests(vec![load, call]).await?.into_iter();
         let loaded = replies.next();
         let reply = replies.next().unwrap_or(Ok(Value::Nil));
@@ -316,7 +331,7 @@ impl Connection {
         match (loaded, reply) {
             // The failure to load says more than the `NOSCRIPT` that follows from it.
             (Some(Err(load_error)), Err(_)) => Err(load_error),
-            (_, reply) => reply,
+            (_, reply) => number.accept(reply?),
         }
     }
 

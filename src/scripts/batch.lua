@@ -3,7 +3,8 @@
 --
 -- KEYS    for each command, the keys of common.lua; then the shared counter, if there is one. In a
 --         cluster, one more follows, which is not used.
--- ARGV    the deadline; 'own', 'shared' or 'both' for the counters; and for each command:
+-- ARGV    the call's number; the deadline; 'own', 'shared' or 'both' for the counters; and for each
+--         command:
 --           name     one of HANDLERS, or one that free.lua may finish: 'lock' and 'try lock' for the
 --                    first round of a writer, and 'unlock' for a writer's release
 --           id       the request's holder id
@@ -15,7 +16,7 @@
 --             floor   the counter is raised to this: the higher of the ticket and the token (R8)
 --             ticket  once the request has one
 --             since   for a permit's scan, a time before the scan began
--- reply   {clock, one reply for each command}, or only {clock} after the deadline.
+-- reply   {call, clock, one reply for each command}, or only {call, clock} after the deadline.
 --         A command's reply is one of these:
 --           the counter, which is above 1, for a vote
 --           {'voted', counter, 1 if the request is outranked or else 0, list}
@@ -45,7 +46,7 @@ local SYNONYMS = { lock = 'enqueue', ['try lock'] = 'try', unlock = 'release' }
 
 -- Reads the command with this index from ARGV.
 local function read_command(index)
-  local name, id, numbers = unpack(ARGV, 3 * index, 3 * index + 2)
+  local name, id, numbers = unpack(ARGV, 3 * index + 1, 3 * index + 3)
   local ttl, hint, expiry, floor, ticket, since =
     string.match(numbers, '^(%S*) ?(%S*) ?(%S*) ?(%S*) ?(%S*) ?(%S*)')
 
@@ -77,13 +78,13 @@ end
 
 -- The fast path has left gaps in `replies` for the commands that it did not finish.
 for index = 1, commands do
-  if not replies[index + 1] then
+  if not replies[index + 2] then
     local ok, reply = pcall(run, index)
     if not ok then
       -- Depending on the server, an error is a string or a table.
       reply = { 'error', type(reply) == 'table' and reply.err or reply }
     end
-    replies[index + 1] = reply
+    replies[index + 2] = reply
   end
 end
 return replies

@@ -4,15 +4,15 @@
 -- The general path in batch.lua gives the same replies and keys. It gets every command that is not
 -- finished here, and all later commands for the same name. batch.lua also describes the call.
 --
--- Upholds S1, S2, S4 and F4.
+-- Upholds S1, S2, S4, S11 and F4.
 
-local replies = { now }
-if now > tonumber(ARGV[1]) then return replies end
+local replies = { ARGV[1], now }
+if now > tonumber(ARGV[2]) then return replies end
 
-local commands = (#ARGV - 2) / 3
-local has_own_counters = ARGV[2] ~= 'shared'
+local commands = (#ARGV - 3) / 3
+local has_own_counters = ARGV[3] ~= 'shared'
 local keys_per_command = has_own_counters and 4 or 3
-if ARGV[2] ~= 'own' then
+if ARGV[3] ~= 'own' then
   shared_key = KEYS[commands * keys_per_command + 1]
 end
 
@@ -26,8 +26,8 @@ for index = 1, commands do
   local first = keys_per_command * (index - 1) + 1
   local key = KEYS[first]
   local queue = KEYS[first + 1]
-  local name = ARGV[3 * index]
-  local id = ARGV[3 * index + 1]
+  local name = ARGV[3 * index + 1]
+  local id = ARGV[3 * index + 2]
 
   local reply
   if deferred and deferred[key] then
@@ -36,7 +36,7 @@ for index = 1, commands do
     local is_uncontended = try_call('GET', key) == id and try_call('EXISTS', queue) == 0
     if is_uncontended and try_call('DEL', key) == 1 then reply = 1 end
   elseif (name == 'lock' or name == 'try lock') and try_call('EXISTS', key, queue) == 0 then
-    local ttl, hint = string.match(ARGV[3 * index + 2], '^(%d+) (%d+)')
+    local ttl, hint = string.match(ARGV[3 * index + 3], '^(%d+) (%d+)')
     local least = micros + 1
     if hint ~= '0' then least = math.max(hint, least) end
 
@@ -46,7 +46,7 @@ for index = 1, commands do
   end
 
   if reply then
-    replies[index + 1] = reply
+    replies[index + 2] = reply
   else
     deferred = deferred or {}
     deferred[key] = true

@@ -2,17 +2,17 @@
 -- connect and not halfway through taking a lock. Uses keys that cannot exist, and leaves nothing
 -- behind.
 --
--- KEYS:    two probe keys, which are in one hash slot only if all keys of the client are
--- ARGV[1]: the client's channel
--- reply:   the first command that the user may not run, followed by ' unknown' if the server lacks
---          it; or else 'unheard' if scripts cannot publish to the client, as behind some proxies
---          (R4); or else ''
+-- KEYS    two probe keys, which are in one hash slot only if all keys of the client are
+-- ARGV    the call's number, and the client's channel
+-- reply   {call, finding}. The finding is the first command that the user may not run, followed by
+--         ' unknown' if the server lacks it; or else 'unheard' if scripts cannot publish to the
+--         client, as behind some proxies (R4); or else ''.
 
 local key, set = KEYS[1], KEYS[2]
-local channel = ARGV[1]
+local call, channel = ARGV[1], ARGV[2]
 
 -- `name` says what an old server lacks, if that is not the command itself.
-local CALLS = {
+local TRIALS = {
   { 'GET', key },
   { 'SET', key, '', 'XX', 'PX', 1 },
   { 'PTTL', key },
@@ -44,21 +44,23 @@ local function contains_any(text, phrases)
   return false
 end
 
-for _, call in ipairs(CALLS) do
-  local reply = redis.pcall(unpack(call))
+for _, trial in ipairs(TRIALS) do
+  local reply = redis.pcall(unpack(trial))
   local refusal = type(reply) == 'table' and reply.err
 
   if refusal and not contains_any(refusal, EXCUSES) then
-    local command = call[1]
-    if contains_any(refusal, DENIALS) then return command end
-    return (call.name or command) .. ' unknown'
+    local command = trial[1]
+    if contains_any(refusal, DENIALS) then return { call, command } end
+    return { call, (trial.name or command) .. ' unknown' }
   end
 end
 
-local receivers = redis.pcall('PUBLISH', channel, '')
-if type(receivers) ~= 'number' or receivers == 0 then return 'unheard' end
+-- Some versions of Valkey tear a long push to the caller's own connection into an extra reply. This
+-- one is longer than any real push, so the client finds that out now.
+local receivers = redis.pcall('PUBLISH', channel, string.rep('-', 1024))
+if type(receivers) ~= 'number' or receivers == 0 then return { call, 'unheard' } end
 
 -- A handoff would take the client for dead if the server did not count it as a subscriber.
 local subscribers = redis.pcall('PUBSUB', 'NUMSUB', channel)[2]
-if subscribers == 0 then return 'unheard' end
-return ''
+if subscribers == 0 then return { call, 'unheard' } end
+return { call, '' }

@@ -1,14 +1,16 @@
 -- Reports the votes and the queue of a lock or a semaphore. Changes nothing.
 --
 -- KEYS    its first three keys; see common.lua
--- ARGV    most          how many shared votes, and how many waiters, to list at most
+-- ARGV    call          the call's number
+--         most          how many shared votes, and how many waiters, to list at most
 --         is_semaphore  1 or 0
--- reply   {clock, {'report', the writer's id or '', its ms left, waiters in all, shared, queued}}
+-- reply   {call, clock, {'report', the writer's id or '', its ms left, all waiters, shared, queued}}
 --           shared  {id, ms left} for each shared vote, the longest first
 --           queued  {id, ticket, ms left of its place} for each waiter, in order
 
-local most = tonumber(ARGV[1])
-local is_semaphore = ARGV[2] == '1'
+local call = ARGV[1]
+local most = tonumber(ARGV[2])
+local is_semaphore = ARGV[3] == '1'
 local lock = { key = KEYS[1], queue = KEYS[2], waiters = KEYS[3] }
 
 -- Another client's value may be of any length. Our own ids are always shorter than this.
@@ -37,6 +39,6 @@ end
 local left = redis.call('PTTL', lock.key)
 local waiting = redis.call('ZCARD', lock.queue)
 if left == -1 then
-  return { now, { 'error', 'WRONGTYPE a key without an expiry is not a lock' } }
+  return { call, now, { 'error', 'WRONGTYPE a key without an expiry is not a lock' } }
 end
-return { now, { 'report', owner, math.max(left, 0), waiting, shared, queued } }
+return { call, now, { 'report', owner, math.max(left, 0), waiting, shared, queued } }

@@ -4,13 +4,15 @@
 -- not listed. One call scans about a thousand keys.
 --
 -- KEYS    the shared counter, which is not read: some services refuse a script without keys
--- ARGV    cursor  0 at first, then the one from the last reply
+-- ARGV    call    the call's number
+--         cursor  0 at first, then the one from the last reply
 --         prefix  the prefix of the lock keys
--- reply   {clock in ms, {'page', the next cursor or '0' at the end, {each lock key}}}
---         {clock in ms, {'forbidden'}} if the user may not run SCAN
+-- reply   {call, clock in ms, {'page', the next cursor or '0' at the end, {each lock key}}}
+--         {call, clock in ms, {'forbidden'}} if the user may not run SCAN
 
-local cursor = ARGV[1]
-local prefix = ARGV[2]
+local call = ARGV[1]
+local cursor = ARGV[2]
+local prefix = ARGV[3]
 
 -- In a cluster, a hash tag precedes the prefix in every key.
 local tag = string.sub(KEYS[1], 1, -#(prefix .. ':redlock-fifo:seq') - 1)
@@ -52,7 +54,7 @@ end
 local locks = {}
 for _ = 1, 32 do
   local page = redis.pcall('SCAN', cursor, 'COUNT', 32)
-  if page.err then return { now, { 'forbidden' } } end
+  if page.err then return { call, now, { 'forbidden' } } end
 
   local next_cursor, keys = unpack(page)
   for _, found in ipairs(keys) do
@@ -63,4 +65,4 @@ for _ = 1, 32 do
   cursor = next_cursor
   if cursor == '0' then break end
 end
-return { now, { 'page', cursor, locks } }
+return { call, now, { 'page', cursor, locks } }

@@ -5,14 +5,16 @@
 -- the holder, and keeps it from repairing the vote. A push prompts the holder to look.
 --
 -- KEYS    the first three keys of the lock or semaphore; see common.lua
--- ARGV    id            the holder's id, or SHARED for all readers
+-- ARGV    call          the call's number
+--         id            the holder's id, or SHARED for all readers
 --         at_once       1 to delete the vote
 --         is_semaphore  1 or 0
--- reply   {clock, 1 if the holder had this node's vote or else 0}
+-- reply   {call, clock, 1 if the holder had this node's vote or else 0}
 
-local id = ARGV[1]
-local at_once = ARGV[2] == '1'
-local is_semaphore = ARGV[3] == '1'
+local call = ARGV[1]
+local id = ARGV[2]
+local at_once = ARGV[3] == '1'
+local is_semaphore = ARGV[4] == '1'
 
 local lock = open(1, is_semaphore and permits or locks)
 local is_shared_vote = is_semaphore or (lock.owner == SHARED and id ~= SHARED)
@@ -62,4 +64,4 @@ if has_vote then
 end
 
 close(lock)
-return { now, has_vote and 1 or 0 }
+return { call, now, has_vote and 1 or 0 }

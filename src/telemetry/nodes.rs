@@ -41,7 +41,7 @@ pub(crate) fn call_failed(node: &str, error: &Cause, limits: &Limits, now: Time)
     if !matches!(error, Cause::Down(_) | Cause::WrongServer(_)) {
         debug!(target: TARGET, node, %error, "call failed");
     }
-    if let Cause::Refused(code) = error {
+    if let Cause::Refused { code, .. } = error {
         refuses(node, code, limits, now);
     }
 }
@@ -52,7 +52,7 @@ fn label_of(error: &Cause) -> &'static str {
         Cause::Down(_) | Cause::ConnectionRefused | Cause::Replica => "down",
         Cause::TimedOut | Cause::TimeLimit | Cause::HoldNotStored => "timed_out",
         Cause::Broken => "broken",
-        Cause::Refused(_) => "refused",
+        Cause::Refused { .. } => "refused",
         Cause::NotALock => "not_a_lock",
         Cause::NoLease => "no_lease",
         Cause::Garbled => "garbled",
@@ -197,10 +197,13 @@ pub(crate) fn still_a_member(node: &str) {
 
 /// A node cannot push: its server does not let the client subscribe, or the user has supplied its
 /// connection.
-pub(crate) fn polled(node: &str, is_supplied: bool) {
+pub(crate) fn polled(node: &str, is_supplied: bool, tears_pushes: bool) {
     let help = if is_supplied {
         "a supplied connection cannot receive notifications, so handoffs are slower: pass the \
          node's URL instead"
+    } else if tears_pushes {
+        "the server corrupts long notifications, as Valkey 9 does with many I/O threads, so \
+         handoffs are slower: upgrade to Valkey 9.0.6 or 9.1.2"
     } else {
         "the server refuses HELLO, SUBSCRIBE or PUBLISH, so handoffs are slower: allow these and \
          the channels redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling"

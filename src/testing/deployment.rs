@@ -7,7 +7,7 @@ use super::{
 };
 use crate::node::{
     HASH_SLOTS,
-    codec::{self, Invocation, Script},
+    codec::{self, CallNumber, Invocation, Script},
 };
 
 /// The name that leads to the primary of [`Topology::Address`].
@@ -106,7 +106,8 @@ impl Deployment {
             .with("uptime", AGE * 1000)
             .with("attachments", format!("1/{}/0", server.replication.syncs));
 
-        for command in [Script::Term.load(), join.encode(Script::Term.hash(), None)] {
+        let join = join.encode(Script::Term.hash(), None, CallNumber::default());
+        for command in [Script::Term.load(), join] {
             let words = codec::words(&command);
             let words: Vec<&str> = words.into_iter().flat_map(str::from_utf8).collect();
             let no_subscribers = |_: &str| 0;

@@ -104,8 +104,20 @@ pub(crate) struct Socket {
     pub(crate) replies: Pipe<Vec<u8>>,
     /// When the last reply arrives. Later ones queue behind it.
     pub(crate) last_reply: Duration,
+    /// What befalls the next reply to a command.
+    pub(crate) misplacement: Option<Misplacement>,
     /// Wakes the connection's task.
     changed: Arc<Notify>,
+}
+
+/// A fault of a server or a proxy, after which calls get each other's replies.
+#[derive(Clone, Debug)]
+#[cfg_attr(not(test), allow(dead_code))] // Only the crate's own tests misplace replies.
+pub(crate) enum Misplacement {
+    /// This stray reply comes first.
+    Add(Response),
+    Drop,
+    Repeat,
 }
 
 /// The messages under way in one direction, each with its arrival time. `None` ends the stream.
@@ -193,8 +205,7 @@ impl Network {
             if let Some(tap) = &mut *tap {
                 tap(&exchange, &mut reply);
             }
-            self.state()
-                .send_reply(exchange.connection, &reply, Duration::ZERO);
+            self.state().answer(exchange.connection, reply);
         }
     }
 }
@@ -339,6 +350,18 @@ impl NetworkState {
                 self.send_reply(id, &push, lateness);
             }
         }
+    }
+
+    /// Sends the reply to a command, unless the connection is to misplace it.
+    fn answer(&mut self, id: u64, reply: Response) {
+        let connection = self.connections.get_mut(&id);
+        match connection.and_then(|connection| connection.misplacement.take()) {
+            Some(Misplacement::Add(stray)) => self.send_reply(id, &stray, Duration::ZERO),
+            Some(Misplacement::Repeat) => self.send_reply(id, &reply, Duration::ZERO),
+            Some(Misplacement::Drop) => return,
+            None => {}
+        }
+        self.send_reply(id, &reply, Duration::ZERO);
     }
 
     /// Sends a reply or a push. It arrives after all earlier ones, and then `lateness` later.

@@ -10,7 +10,7 @@ mod simulation;
 use redis::Value;
 
 use crate::{
-    node::codec::{self, Invocation, Script},
+    node::codec::{self, CallNumber, Invocation, Script},
     testing::{
         lua::{self, Message},
         store::Store,
@@ -38,7 +38,7 @@ fn invoke(
 
 /// The words that follow the hash in `EVALSHA`.
 fn words(invocation: &Invocation) -> Vec<String> {
-    let call = invocation.encode("", None);
+    let call = invocation.encode("", None, CallNumber::default());
     codec::words(&call)
         .into_iter()
         .skip(2)
@@ -56,5 +56,6 @@ fn run(
     let words = Vec::from_iter(words.iter().map(String::as_str));
     let access = |words: &[&str]| store.command((micros / 1000) as i64, words);
     let (reply, messages) = lua::run(script, &words, micros, None, subscribers, access);
-    (reply.expect("no script fails"), messages)
+    let result = CallNumber::default().accept(reply.expect("no script fails"));
+    (result.expect("the call's number"), messages)
 }

@@ -7,6 +7,7 @@
 mod cluster;
 mod counts;
 mod health;
+mod io_threads;
 mod keys;
 mod peers;
 mod refusals;

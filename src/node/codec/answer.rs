@@ -1,7 +1,8 @@
 //! What the replies of all scripts have in common.
 //!
-//! A script replies with the node's clock, followed by one *answer* for each command of the call.
-//! Most answers are lists that begin with a word, such as `voted` or `error`.
+//! After the [call's number](super::echo), a script replies with the node's clock, followed by one
+//! *answer* for each command of the call. Most answers are lists that begin with a word, such as
+//! `voted` or `error`.
 
 use redis::Value;
 

@@ -2,7 +2,7 @@
 
 use redis::{Arg, Cmd, ToRedisArgs, Value};
 
-use super::{answer::envelope, script::Script};
+use super::{answer::envelope, echo::CallNumber, script::Script};
 use crate::{
     error::Cause,
     proto::{
@@ -133,11 +133,11 @@ impl Invocation {
 
     /// The `EVALSHA` command for a server that knows the script by `hash`. In a cluster, `tag` goes
     /// in front of each key, because a script may use only keys of one hash slot.
-    pub(crate) fn encode(&self, hash: &str, tag: Option<&str>) -> Cmd {
+    pub(crate) fn encode(&self, hash: &str, tag: Option<&str>, number: CallNumber) -> Cmd {
         let words = words(&self.words);
         let (keys, arguments) = words.split_at(self.key_count);
 
-        let capacity = words.len() + 5;
+        let capacity = words.len() + 6;
         let mut call = Cmd::with_capacity(capacity, BYTES_PER_WORD * capacity);
         call.arg("EVALSHA").arg(hash);
 
@@ -148,7 +148,7 @@ impl Invocation {
             call.arg(keys.len()).arg(keys);
         }
 
-        call.arg(arguments);
+        call.arg(number.0).arg(arguments);
         call
     }
 

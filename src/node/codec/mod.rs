@@ -7,6 +7,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | [`value`] | Reads single texts, numbers and lists. |
+//! | [`echo`] | Checks that a script's reply belongs to its call. |
 //! | [`answer`] | Parses what the replies of all scripts have in common. |
 //! | [`script`], [`invocation`] | Assemble the scripts, and encode their calls. |
 //! | [`batch`] | Parses the replies and pushes that requests get. |
@@ -16,6 +17,7 @@
 mod admin;
 mod answer;
 mod batch;
+mod echo;
 mod invocation;
 mod plain;
 mod script;
@@ -31,6 +33,7 @@ pub(crate) use self::{
     admin::{NodeReport, Parse, ReportedPlace, ReportedVote, page, report, revoked},
     answer::envelope,
     batch::{push, replies},
+    echo::CallNumber,
     invocation::Invocation,
     script::Script,
     value::text,

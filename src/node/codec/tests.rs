@@ -179,7 +179,10 @@ fn a_call_returns_the_clock_and_one_reply_per_command_unless_it_was_late() {
 
 #[test]
 fn a_failed_command_is_classified_by_its_code_in_any_wording() {
-    let refused = |code: &str| Cause::Refused(code.to_owned());
+    let refused = |code: &str| Cause::Refused {
+        code: code.to_owned(),
+        is_echoed: true,
+    };
     for (message, expected) in [
         (
             "WRONGTYPE Operation against a key holding the wrong kind",
@@ -321,7 +324,7 @@ fn a_tag_goes_before_each_key_and_before_nothing_else() {
     let handshake = Invocation::handshake(["a", "{b}"], "channel");
     let hash = Script::Handshake.hash();
     assert_eq!(
-        words(&handshake.encode(hash, Some("{t}"))),
+        words(&handshake.encode(hash, Some("{t}"), CallNumber(7))),
         [
             "EVALSHA",
             hash,
@@ -329,6 +332,7 @@ fn a_tag_goes_before_each_key_and_before_nothing_else() {
             "{t}a",
             "{t}{b}",
             "{t}a:redlock-fifo:absent",
+            "7",
             "channel"
         ]
     );

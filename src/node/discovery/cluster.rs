@@ -352,7 +352,7 @@ fn queries() -> [Query; 2] {
 /// else a member that is only loading its data would vote without showing who it is.
 fn parse_own_id(reply: &Result<Value, Cause>) -> Result<Option<&str>, Cause> {
     match reply {
-        Ok(id) => Ok(codec::text(id)),
+        Ok(id) => codec::text(id).map(Some).ok_or(Cause::Garbled),
         Err(Cause::WrongServer(WrongServer::Unsupported(_))) => Ok(None),
         Err(cause) => Err(cause.clone()),
     }

@@ -197,10 +197,11 @@ impl SentinelGroup {
         let [address, details, id] = self.lines.query(line, self.queries()).await?;
 
         let address = address?;
-        let Some((host, port)) = codec::host_and_port(&address) else {
+        if address == Value::Nil {
             let reason = format!("it does not know the service `{}`", self.service);
             return Err(error::unsupported(reason));
-        };
+        }
+        let (host, port) = codec::host_and_port(&address).ok_or(Cause::Garbled)?;
         let details = details?;
 
         // Sentinels announce IP addresses by default, although certificates have only host names.

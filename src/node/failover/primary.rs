@@ -325,23 +325,28 @@ impl Primary {
             return;
         };
 
-        // A server that has got a replica can fail over. The client needs a new session, in which
-        // it registers as a member, so that a successor will wait for it.
-        if let Some(replication) = info::replication(&info)
-            && self.kind.is_outdated_by(&replication)
-        {
-            self.session.liveness.lose(SessionEnd::Replicated);
-            return;
-        }
-
         // If the server hides its replication, a proxy may have replaced it.
-        if !shows_replication {
-            let outcome = self.session.expect_same_incarnation(&info);
-            if outcome.is_err() {
-                return;
-            }
+        let outcome = if shows_replication {
+            self.expect_no_replica(&info)
+        } else {
+            self.session.expect_same_incarnation(&info)
+        };
+        if outcome.is_ok() {
+            *lock(&self.checked_at) = sent_at;
         }
-        *lock(&self.checked_at) = sent_at;
+    }
+
+    /// Ends the session unless this reply to `INFO replication` proves that the server is still alone.
+    ///
+    /// A server that has got a replica can fail over. The client needs a new session, in which it
+    /// registers as a member, so that a successor will wait for it.
+    fn expect_no_replica(&self, reply: &Value) -> Result<(), Cause> {
+        let replication = self.session.expect_shape(info::replication(reply))?;
+        if self.kind.is_outdated_by(&replication) {
+            self.session.liveness.lose(SessionEnd::Replicated);
+            return Err(SessionEnd::Replicated.into());
+        }
+        Ok(())
     }
 
     /// Why a member is not admitted yet.

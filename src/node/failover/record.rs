@@ -249,10 +249,8 @@ mod tests {
             Recovery::Awaiting(vec!["web-1".to_owned()])
         );
         assert_eq!(parse_answer(values("over")), Ok(None));
-        assert_eq!(
-            parse_answer(values("error READONLY")),
-            Err(Cause::deposed())
-        );
+        let refusal = parse_answer(values("error READONLY")).expect_err("a replica");
+        assert!(refusal.is_deposed() && refusal.has_not_run());
     }
 
     #[test]

@@ -35,7 +35,7 @@ use super::{
 use crate::{
     error::{Cause, SessionEnd},
     node::{
-        codec::Invocation,
+        codec::{self, Invocation},
         context::Context,
         discovery::Discovery,
         error,
@@ -145,7 +145,7 @@ impl Task<'_> {
     }
 
     /// Removes the client's entry, so that no successor awaits it. Returns the membership if the
-    /// server has refused. Otherwise the entry may be gone, and the client must never check in.
+    /// script has refused. Otherwise the entry may be gone, and the client must never check in.
     pub(in crate::node) async fn leave(&self, member: Member) -> Option<Member> {
         let call = member.identify(self.invocation("leave"));
         let reply = self.in_time(self.primary.session.invoke(&call)).await;
@@ -498,7 +498,7 @@ impl Task<'_> {
 
         let [replication, stats] = replies.try_into().map_err(|_| Cause::Garbled)?;
         let replication = replication.map_err(|failure| error::failure(&failure))?;
-        let mut replication = info::replication(&replication).ok_or(Cause::Garbled)?;
+        let mut replication = session.expect_shape(info::replication(&replication))?;
 
         let at_handshake = session.found.replication.as_ref();
         let is_same_stream = at_handshake.is_some_and(|first| first.id == replication.id);
@@ -508,8 +508,10 @@ impl Task<'_> {
 
         // A service may hide its statistics. A new client then cannot tell that all replicas have
         // its entry, and has to wait for another member to admit it.
-        let stats = stats.ok();
-        replication.attachments = stats.and_then(|stats| info::attachments(&replication, &stats));
+        if let Ok(stats) = stats {
+            let stats = session.expect_shape(info::text(&stats).ok())?;
+            replication.attachments = info::attachments(&replication, &stats);
+        }
         Ok(replication)
     }
 
@@ -520,8 +522,11 @@ impl Task<'_> {
         let mut wait = cmd("WAIT");
         wait.arg(replication.heard_replicas()).arg(as_millis(limit));
 
-        let request = async { Ok(self.primary.session.connection.request(&wait).await) };
-        let _ = self.in_time(request).await;
+        let session = &self.primary.session;
+        let request = async { Ok(session.connection.request(&wait).await) };
+        if let Ok(Ok(count)) = self.in_time(request).await {
+            let _ = session.expect_shape(codec::number(&count));
+        }
     }
 
     /// Awaits a call, and fails with [`Cause::TimedOut`] after two node timeouts.

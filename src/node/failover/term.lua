@@ -8,12 +8,12 @@
 --         serials    sorted set: member -> its serial, which counts the registrations of the term
 --         refreshes  sorted set: member -> when it last prolonged its entry, on its own clock
 --         awaited    sorted set: the predecessor's `refreshes`, less the members that have checked in
--- ARGV    one of the actions 'inspect', 'join', 'refresh' and 'leave', and then pairs of a name and
---         a value; see ARGUMENTS. All times are in milliseconds.
--- reply   {clock, {'term', name, value, name, value, ...}}; see `describe`
---         {clock, {'over'}} if the record belongs to another term
---         {clock, {'error', message}} if the server refuses writes
---         {clock, 'version'} if the record has another version; nothing is changed then
+-- ARGV    the call's number; one of the actions 'inspect', 'join', 'refresh' and 'leave'; and then
+--         pairs of a name and a value; see ARGUMENTS. All times are in milliseconds.
+-- reply   {call, clock, {'term', name, value, name, value, ...}}; see `describe`
+--         {call, clock, {'over'}} if the record belongs to another term
+--         {call, clock, {'error', message}} if the server refuses writes
+--         {call, clock, 'version'} if the record has another version; nothing is changed then
 --
 -- Upholds S9.
 
@@ -68,9 +68,10 @@ local ARGUMENTS = {
   objection = tostring,   -- the term's `recovery`, if the caller will not check in
 }
 
-local action = ARGV[1]
+local call = ARGV[1]
+local action = ARGV[2]
 local arg = {}
-for i = 2, #ARGV, 2 do
+for i = 3, #ARGV, 2 do
   local name = ARGV[i]
   arg[name] = ARGUMENTS[name](ARGV[i + 1])
 end
@@ -469,4 +470,4 @@ local function run_action()
   return leave(term)
 end
 
-return { now, run_action() }
+return { call, now, run_action() }

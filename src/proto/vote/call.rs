@@ -95,6 +95,10 @@ impl Call {
         matches!(self.state, State::Open | State::Pushed)
     }
 
+    pub(super) fn is_closed(&self) -> bool {
+        self.state == State::Closed
+    }
+
     pub(crate) fn replied_round(&self) -> u32 {
         self.replied_round
     }
@@ -203,10 +207,9 @@ impl Call {
 
     /// Closes the call because it has failed.
     pub(super) fn on_error(&mut self, error: Cause) {
-        // Without a clear refusal, the command may still run, and the next one must wait for its
-        // deadline. Otherwise the two could run out of order (R1).
-        let is_clear_refusal = error.has_not_run() || error == Cause::NotALock;
-        self.state = if is_clear_refusal {
+        // Unless the script has refused it, the command may still run, and the next one must wait for
+        // its deadline. Otherwise the two could run out of order (R1).
+        self.state = if error.has_not_run() {
             State::Closed
         } else {
             State::Lost

@@ -373,15 +373,15 @@ impl Vote {
     /// still owes the node a release, except in the two cases below.
     pub(crate) fn on_error(&mut self, error: Cause) {
         if let Some(last) = self.call.last() {
-            // A command that was refused has left nothing to release.
+            // A command that the script has refused has left nothing to release.
             if error.has_not_run() {
                 self.remains_until = self.remains_until_if_refused;
             }
 
-            // If the key has never been a lock, there is nothing to release either, and the node
-            // would refuse every retry for a whole lease period.
-            let was_never_a_lock = error == Cause::NotALock && self.call.replied_at().is_none();
-            if last.op == Op::Release && was_never_a_lock {
+            // If the key has never been a lock, or the user may not access it, there is nothing to
+            // release either. The node would refuse every retry for a whole lease period.
+            let was_never_usable = error.is_lasting() && self.call.replied_at().is_none();
+            if last.op == Op::Release && was_never_usable {
                 self.remains_until = None;
             }
         }
@@ -410,6 +410,13 @@ impl Vote {
         let Some(&last) = self.call.last() else {
             return;
         };
+
+        // Some error replies make the client send a command again, although it may have run (S11).
+        // The second `give back` would remove the vote that this push announces.
+        if last.op == Op::GiveBack && !self.call.is_closed() {
+            self.call.prompt();
+            return;
+        }
 
         // Any other push concerns an earlier command, and the reply to the last one supersedes it.
         if last.expiry == expiry && last.session_id == session_id {

@@ -8,6 +8,7 @@ mod addresses;
 mod hostile;
 mod idle;
 mod links;
+mod misplaced;
 mod reconnects;
 mod services;
 

@@ -97,7 +97,13 @@ async fn rights_to_some_keys_only_suffice_for_those() {
     let rig = Rig::open(&url).up().await;
     rig.lock("app:r").await.expect("answered");
     let refused = rig.lock("other").await.expect_err("out of reach");
-    assert_eq!(refused, Cause::Refused("NOPERM".to_owned()));
+    assert_eq!(
+        refused,
+        Cause::Refused {
+            code: "NOPERM".to_owned(),
+            is_echoed: false
+        }
+    );
     assert!(rig.session().is_ok(), "the other names are not affected");
 }
 

@@ -92,11 +92,13 @@ impl Subject {
 
     /// Returns the server's clock and the replies.
     pub(super) fn call(&mut self, invocation: &Invocation) -> (u64, Vec<Value>) {
+        let number = codec::CallNumber::default();
         let packed = invocation
-            .encode(invocation.script.hash(), None)
+            .encode(invocation.script.hash(), None, number)
             .query(&mut self.connection)
             .expect("no script fails");
-        codec::envelope(packed).expect("a clock and answers")
+        let result = number.accept(packed).expect("the call's number");
+        codec::envelope(result).expect("a clock and answers")
     }
 
     pub(super) fn batch(&mut self, commands: &[Command]) -> Vec<Value> {

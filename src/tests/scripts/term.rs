@@ -8,7 +8,6 @@ use redis::{Value, from_redis_value};
 use super::subject::{MINUTE, Subject};
 use crate::{
     Recovery,
-    error::Cause,
     node::{
         codec::{self, Invocation},
         failover::record::{self, MemberEntry, TermCause, TermRecord},
@@ -392,7 +391,8 @@ fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
             .chain(replies)
             .collect(),
     );
-    assert_eq!(record::parse(reply), Err(Cause::deposed()));
+    let refusal = record::parse(reply).expect_err("a replica");
+    assert!(refusal.is_deposed() && refusal.has_not_run());
 }
 
 #[test]

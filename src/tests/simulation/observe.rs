@@ -51,7 +51,7 @@ fn parse_batch(words: &[String]) -> Option<Vec<Command<'_>>> {
     }
 
     let (keys, arguments) = rest.split_at_checked(key_count.parse().ok()?)?;
-    let [_deadline, counters, arguments @ ..] = arguments else {
+    let [_call, _deadline, counters, arguments @ ..] = arguments else {
         return None;
     };
     let keys_per_command = match counters.as_str() {
@@ -117,7 +117,7 @@ impl World {
         self.keep_busy(node, commands.len());
 
         let first_new_note = self.history.notes.len();
-        for (resource, callers) in self.read_replies(exchange, &commands, reply.clone()) {
+        for (resource, callers) in self.read_replies(exchange, &commands, reply) {
             self.look_for_newcomers(node, resource, &callers);
         }
         self.check_deadline(exchange, first_new_note);
@@ -156,9 +156,11 @@ impl World {
         &mut self,
         exchange: &Exchange,
         commands: &[Command<'_>],
-        reply: redis::Value,
+        reply: &redis::Value,
     ) -> BTreeMap<usize, Callers> {
-        let (_, answers) = codec::envelope(reply).expect("a reply of the right shape");
+        let Some([_call, _clock, answers @ ..]) = reply.as_sequence() else {
+            panic!("a batch has replied {reply:?}");
+        };
         match answers.len() {
             0 => count("late request refused"),
             1 => {}
@@ -166,7 +168,7 @@ impl World {
         }
 
         let mut callers: BTreeMap<usize, Callers> = BTreeMap::new();
-        for (command, reply) in commands.iter().zip(codec::replies(&answers)) {
+        for (command, reply) in commands.iter().zip(codec::replies(answers)) {
             let resource = resource_index(command.key);
             let call = self.history.owner(command.id, resource).unwrap_or(NOBODY);
             if *PRINTS_STEPS {

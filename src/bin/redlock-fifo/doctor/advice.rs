@@ -40,7 +40,7 @@ pub(super) fn for_sentinel(cause: &Cause) -> &'static str {
 fn for_cause(cause: &Cause) -> Advice {
     match cause {
         Cause::WrongServer(problem) => for_wrong_server(problem.root()),
-        Cause::Refused(code) => for_refusal(code),
+        Cause::Refused { code, .. } => for_refusal(code),
         Cause::Down(down) => for_outage(down),
         Cause::TimedOut => Advice {
             check: "reach",
@@ -120,7 +120,7 @@ fn for_refusal(code: &str) -> Advice {
 /// The advice for a node that cannot be reached, or whose primary cannot be found.
 fn for_outage(down: &Down) -> Advice {
     // A server that replies with an error has been reached, whatever its role.
-    if let Some(refusal @ Cause::Refused(_)) = down.underlying().map(Cause::root) {
+    if let Some(refusal @ Cause::Refused { .. }) = down.underlying().map(Cause::root) {
         return for_cause(refusal);
     }
 

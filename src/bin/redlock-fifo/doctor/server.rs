@@ -198,6 +198,13 @@ async fn check_pushes(
     connection: &mut MultiplexedConnection,
     report: &mut Report,
 ) {
+    if server.tears_pushes {
+        let problem =
+            "the server corrupts long notifications, so waiters poll and handoffs are slow";
+        report.warning("version", problem, "Upgrade to Valkey 9.0.6 or 9.1.2.");
+        return;
+    }
+
     let mut publish = cmd("PUBLISH");
     publish.arg(&["redlock-fifo:doctor", ""]);
     let may_publish = publish.exec_async(connection).await.is_ok();
