@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::{
     faults::{
         BACK, COLD, CRASH, DEATH, DELAY, EMPTY, FLUSH, FOREIGN, FORWARD, HUNG, ISLAND, LONG_PAUSE,
-        LOSS, MEDDLED, OLD, ONE_WAY, PARTITION, PAUSE, PUSHES, RESET, STALE, STARVED,
+        LOSS, MEDDLED, MISPLACED, OLD, ONE_WAY, PARTITION, PAUSE, PUSHES, RESET, STALE, STARVED,
     },
     history::{Ms, NOBODY, What},
     life::Part,
@@ -119,6 +119,7 @@ enum Harmless {
     Link(LinkFault),
     Island,
     Reset,
+    Misplacement,
     Hang,
     Restart,
     Pause,
@@ -145,6 +146,7 @@ const HARMLESS: &[(Harmless, u64)] = &[
     (Harmless::Link(LinkFault::Pushes), 2),
     (Harmless::Island, 1),
     (Harmless::Reset, 2),
+    (Harmless::Misplacement, 2),
     (Harmless::Hang, 3),
     (Harmless::Restart, 3),
     (Harmless::Pause, 3),
@@ -216,6 +218,17 @@ fn inject_harmless(world: &mut World, rng: &mut SeededRng, duration: Ms, sound_f
             }
         }
         Harmless::Reset => reset(world, rng, target),
+        Harmless::Misplacement => {
+            // Servers with the same bug misplace the replies to the same call.
+            let nodes = if rng.is(50) {
+                world.nodes()
+            } else {
+                node..node + 1
+            };
+            for node in nodes {
+                misplace_reply(world, Target { node, ..target });
+            }
+        }
         Harmless::Hang => hang(world, node, duration, target.describe()),
         Harmless::Restart => restart_if_spared(world, rng, target, sound_from),
         Harmless::Pause => {
@@ -298,6 +311,24 @@ fn reset(world: &mut World, rng: &mut SeededRng, target: Target) {
         let delay = rng.below(duration);
         world.after(delay, move |world| world.reset(client, node));
     }
+}
+
+/// Misplaces one reply of a session.
+fn misplace_reply(world: &mut World, target: Target) {
+    let Target {
+        client,
+        node,
+        duration,
+    } = target;
+    if world.routes[client][node].session_id.is_none() {
+        return;
+    }
+
+    world.fault(MISPLACED, target.describe());
+    world.misplace_reply(client, node, world.history.own[client].node_timeout);
+    world.routes[client][node].is_shifted = true;
+    world.review_client(client);
+    world.after(duration, move |world| world.end_shift(client, node));
 }
 
 /// Restarts a node with random data, if the others can spare it.
@@ -596,6 +627,7 @@ pub(super) fn heal(world: &mut World) {
         start(world, node);
         for client in world.client_indices() {
             world.deliver(client, node);
+            world.end_shift(client, node);
             world.mend(client, node);
         }
     }

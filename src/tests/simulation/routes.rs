@@ -9,7 +9,8 @@ use super::{count::count, history::Ms, life::Life, rng::SeededRng, world::World}
 use crate::{
     error::SessionEnd,
     testing::{
-        network::{Link, NetworkState, Socket},
+        network::{Link, Misplacement, NetworkState, Socket},
+        resp::bulk,
         server::Condition,
     },
 };
@@ -76,6 +77,7 @@ impl World {
 
         route.session_id = session_id;
         route.session_changed_at = now;
+        route.is_shifted = false;
         route.healthy_since = None;
         if session_id.is_some() || is_down {
             route.is_new = false;
@@ -112,7 +114,8 @@ impl World {
         let is_link_sound = route.link.delay.end() <= route.sound.delay.end()
             && route.link.loss == 0
             && !route.link.blocks_commands
-            && !route.link.blocks_replies;
+            && !route.link.blocks_replies
+            && !route.is_shifted;
 
         is_client_running && is_server_running && is_link_sound && route.session_id.is_some()
     }
@@ -181,6 +184,33 @@ impl World {
                 reset_connection(connection, &mut self.rng, now);
             }
         });
+    }
+
+    /// Adds, drops or repeats the next reply on each connection between a client and a server. That
+    /// reply is also late by up to `longest_delay`, so that several calls are open when it arrives.
+    pub(super) fn misplace_reply(&mut self, client: usize, server: usize, longest_delay: Ms) {
+        let arrival = self.clock.elapsed() + self.rng.millis(longest_delay);
+        let misplacement = match self.rng.below(6) {
+            0 => Misplacement::Add(Ok(bulk("a torn push"))),
+            1 => {
+                let code = self.rng.pick(&["OOM", "BUSY", "NOSCRIPT"]);
+                Misplacement::Add(Err(format!("{code} of another call")))
+            }
+            2 | 3 => Misplacement::Drop,
+            _ => Misplacement::Repeat,
+        };
+
+        for connection in connections(&mut self.network.state(), client, server) {
+            connection.misplacement = Some(misplacement.clone());
+            connection.last_reply = connection.last_reply.max(arrival);
+        }
+    }
+
+    /// Ends a session that has outlived a misplaced reply, so that its route counts as healthy again.
+    pub(super) fn end_shift(&mut self, client: usize, node: usize) {
+        if self.routes[client][node].is_shifted {
+            self.reset(client, node);
+        }
     }
 
     /// Replaces a client's connection at once. The commands in flight wait for

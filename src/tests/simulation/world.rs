@@ -97,6 +97,8 @@ pub(super) struct Route {
     pub(super) session_changed_at: Ms,
     /// When the client last noticed that a connection had ended with its server's process.
     pub(super) noticed_restart_at: Ms,
+    /// Whether a reply of the current session was misplaced, or is about to be.
+    pub(super) is_shifted: bool,
     /// Since when all messages have arrived in time.
     pub(super) healthy_since: Option<Ms>,
 }
@@ -111,6 +113,7 @@ impl Route {
             session_id: None,
             session_changed_at: 0,
             noticed_restart_at: 0,
+            is_shifted: false,
             healthy_since: None,
         }
     }

@@ -12,7 +12,7 @@ use crate::{
         resp::{Response, bulk},
         server::{Condition, ServerId, host_name},
     },
-    tests::simulation::{chaos, history::Ms, rng::SeededRng, world::World},
+    tests::simulation::{chaos, faults::MISPLACED, history::Ms, rng::SeededRng, world::World},
 };
 
 pub(super) const HANG: &str = "a server hangs";
@@ -63,7 +63,7 @@ pub(super) fn disturb(world: &mut World) {
     let lasts = world.rng.below(longest);
 
     // The width of a range is the weight of its fault.
-    match world.rng.below(12) {
+    match world.rng.below(15) {
         0..3 => stall(world, server, lasts),
         3..5 => {
             let blocks = Blocks::draw(&mut world.rng);
@@ -77,6 +77,7 @@ pub(super) fn disturb(world: &mut World) {
         8 => slow_down_dns(world, client, lasts),
         9 => hang(world, server, lasts),
         10 => lose_messages(world, client, server, lasts),
+        11..14 => misplace_replies(world, client),
         _ => chaos::pause(world, client, lasts, format!("client {client}, {lasts} ms")),
     }
 }
@@ -128,6 +129,14 @@ pub(super) fn stall(world: &mut World, server: ServerId, lasts: Ms) {
 
 fn set_replica_lag(world: &World, server: ServerId, lag: Duration) {
     world.network.state().fleet.servers[server].replication.lag = lag;
+}
+
+/// Misplaces one reply on each connection of a client: its sessions, and those of its look-ups.
+fn misplace_replies(world: &mut World, client: usize) {
+    world.fault(MISPLACED, format!("client {client}"));
+    for server in all_servers(world) {
+        world.misplace_reply(client, server, 500);
+    }
 }
 
 fn slow_down_dns(world: &mut World, client: usize, lasts: Ms) {

@@ -61,6 +61,7 @@ pub(super) const EXPECTED: &[&str] = &[
     faults::BLIND,
     faults::DNS,
     faults::RESET,
+    super::faults::MISPLACED,
     storm::CHURN,
     queue::OUTAGE,
     deploy::SHUTDOWN,
