@@ -135,7 +135,7 @@ pub use client::semaphore::Semaphore;
 pub use error::{BuildError, Error, ErrorKind, LeaseLost, NodeError, NodeErrorKind, StillHeld};
 pub use health::{Health, NodeHealth, Recovery};
 pub use lock::guard::{Lease, LockGuard, WaitForLoss};
-pub use lock::request::LockRequest;
+pub use lock::request::{LockRequest, TryLock};
 pub use lock::ticket::{Positions, Ticket};
 /// The version of redis-rs whose connections [`Builder::connection`] takes.
 pub use redis;

@@ -17,9 +17,9 @@ use crate::{
         semaphore::Semaphore,
     },
     driver::partitions::Client,
-    error::{BuildError, Error, StillHeld},
+    error::{BuildError, StillHeld},
     health::Health,
-    lock::{guard::LockGuard, request::LockRequest},
+    lock::request::{LockRequest, TryLock},
     proto::id::Kind,
 };
 
@@ -136,7 +136,7 @@ impl FifoRedlock {
         LockRequest::new(self.client.clone(), vec![name.into()], Kind::Exclusive, ttl)
     }
 
-    /// Takes the lock if it is free and nobody waits for it; returns `None` if not. This is short
+    /// Takes the lock if it is free and nobody waits for it, and fails otherwise. This is short
     /// for [`lock`](Self::lock)[`.try_acquire()`](LockRequest::try_acquire).
     ///
     /// # Cancel safety
@@ -145,7 +145,8 @@ impl FifoRedlock {
     ///
     /// # Errors
     ///
-    /// Those of [`try_acquire`](LockRequest::try_acquire). A held lock is not an error.
+    /// Those of [`try_acquire`](LockRequest::try_acquire). Use
+    /// [`Error::is_busy`](crate::Error::is_busy) to tell a lock that is taken from an outage.
     ///
     /// # Examples
     ///
@@ -154,19 +155,17 @@ impl FifoRedlock {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// if let Some(guard) = redlock.try_lock("refresh-cache", Duration::from_secs(10)).await? {
-    ///     // No other replica refreshes it at this moment.
-    ///     guard.release().await?;
+    /// # async fn refresh_cache() {}
+    /// match redlock.try_lock("refresh-cache", Duration::from_secs(10)).await {
+    ///     Ok(_guard) => refresh_cache().await,
+    ///     Err(error) if error.is_busy() => println!("another instance is refreshing it"),
+    ///     Err(error) => return Err(error.into()),
     /// }
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn try_lock(
-        &self,
-        name: impl Into<String>,
-        ttl: Duration,
-    ) -> Result<Option<LockGuard>, Error> {
-        self.lock(name, ttl).try_acquire().await
+    pub fn try_lock(&self, name: impl Into<String>, ttl: Duration) -> TryLock {
+        TryLock(Box::pin(self.lock(name, ttl).try_acquire()))
     }
 
     /// Requests the locks on all `names` at once. Await the returned request to get one guard for
@@ -180,7 +179,7 @@ impl FifoRedlock {
     ///
     /// `ttl` and the time limit work as in [`lock`](Self::lock). The 12 s without moving forward
     /// apply to each name in turn. A request without any name is refused. The guard has one
-    /// [fencing token](LockGuard::fencing_token), which is valid for each of the names.
+    /// [fencing token](crate::LockGuard::fencing_token), which is valid for each of the names.
     ///
     /// # Examples
     ///
@@ -263,7 +262,7 @@ impl FifoRedlock {
     ///
     /// Waiting and new requests fail with [`ErrorKind::ShutDown`](crate::ErrorKind::ShutDown).
     /// Guards are renewed as before. The work of [`run`](LockRequest::run),
-    /// [`lead`](LockRequest::lead) and [`while_held`](LockGuard::while_held) can still take further
+    /// [`lead`](LockRequest::lead) and [`while_held`](crate::LockGuard::while_held) can still take further
     /// locks, so that it can finish. That does not extend to a task that the work spawns, or to
     /// code that merely holds a guard.
     ///

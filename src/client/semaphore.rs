@@ -60,7 +60,7 @@ impl Semaphore {
     ///
     /// `ttl` is how long the permit lasts if this process dies. See
     /// [`FifoRedlock::lock`](crate::FifoRedlock::lock) for how to choose it, and for how long the
-    /// request waits. [`try_acquire`](LockRequest::try_acquire) returns `None` if no permit is
+    /// request waits. [`try_acquire`](LockRequest::try_acquire) fails at once if no permit is
     /// free. [`enqueue`](LockRequest::enqueue) returns a ticket that reports its position in the
     /// queue.
     pub fn acquire(&self, ttl: Duration) -> LockRequest {

@@ -28,7 +28,7 @@ pub use self::node::{NodeError, NodeErrorKind};
 /// let _guard = redlock.lock("deploy", ttl).await?;
 /// let error = redlock.lock("deploy", ttl).wait_timeout(Duration::from_secs(1)).await.unwrap_err();
 /// assert!(matches!(error.kind(), ErrorKind::TimedOut { .. }));
-/// assert_eq!((error.name(), error.is_retryable()), (Some("deploy"), true));
+/// assert_eq!((error.name(), error.is_busy()), (Some("deploy"), true));
 /// # Ok(())
 /// # }
 /// ```
@@ -51,6 +51,18 @@ impl Error {
         self.name.as_deref()
     }
 
+    /// Whether another request was in the way: the kinds [`Taken`](ErrorKind::Taken),
+    /// [`TimedOut`](ErrorKind::TimedOut) and [`QueueFull`](ErrorKind::QueueFull).
+    ///
+    /// A busy lock is an ordinary outcome. An outage of Redis never counts as busy, so report all
+    /// other errors.
+    pub fn is_busy(&self) -> bool {
+        matches!(
+            self.kind,
+            ErrorKind::Taken { .. } | ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. }
+        )
+    }
+
     /// Whether the same call may succeed later, without a change to the program or the servers'
     /// setup.
     ///
@@ -59,7 +71,9 @@ impl Error {
     /// whose work may be half done.
     pub fn is_retryable(&self) -> bool {
         match &self.kind {
-            ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,
+            ErrorKind::Taken { .. } | ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => {
+                true
+            }
             ErrorKind::Build(error) => matches!(**error, BuildError::Unreachable { .. }),
             ErrorKind::NoQuorum {
                 nodes,
@@ -77,6 +91,15 @@ impl Error {
             | ErrorKind::StillHeld(_)
             | ErrorKind::InvalidArgument(_) => false,
         }
+    }
+
+    /// The error as a try reports it. A try has a time limit of zero, so timing out means that the
+    /// lock was taken.
+    pub(crate) fn for_try(mut self) -> Self {
+        if let ErrorKind::TimedOut { is_foreign, .. } = self.kind {
+            self.kind = ErrorKind::Taken { is_foreign };
+        }
+        self
     }
 
     /// Whether a node's address led to an unusable server. That may be temporary, for example while
@@ -115,6 +138,16 @@ impl From<StillHeld> for Error {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
+    /// The lock is busy: [`try_lock`](crate::FifoRedlock::try_lock) or
+    /// [`try_acquire`](crate::LockRequest::try_acquire) found that another request holds it, or waits
+    /// for it.
+    #[error("{}", taken(*is_foreign))]
+    #[non_exhaustive]
+    Taken {
+        /// Whether the lock's key has a value that this crate did not write, as for
+        /// [`TimedOut`](Self::TimedOut).
+        is_foreign: bool,
+    },
     /// The lock is busy: the request gave up behind another one, and lost its place in the queue.
     /// By default this happens after 12 s without moving forward; see
     /// [`wait_timeout`](crate::LockRequest::wait_timeout) and
@@ -296,6 +329,15 @@ fn about(name: Option<&str>) -> String {
     };
     let escaped = name.escape_debug().to_string();
     format!("lock `{escaped:.200}`: ")
+}
+
+/// The message of [`ErrorKind::Taken`].
+fn taken(is_foreign: bool) -> &'static str {
+    if is_foreign {
+        "the name is a Redis key that another program has set; keep locks apart with key_prefix"
+    } else {
+        "another request holds it or waits for it"
+    }
 }
 
 /// Describes a request's position and what was in its way, and says what to do about it.

@@ -112,6 +112,7 @@ impl LockGuard {
     /// This reads only the local clock, and turns false before any node may give the lock away. It
     /// does not detect data that the nodes lost since the last extension; [`verify`](Self::verify)
     /// does.
+    #[must_use = "this only reports a lost lease, and stops no work"]
     pub fn is_held(&self) -> bool {
         self.lease.is_held()
     }
@@ -145,6 +146,7 @@ impl LockGuard {
     }
 
     /// A handle that watches this lease but does not keep it, for other tasks and threads.
+    #[must_use = "a `Lease` only watches the lock; the guard keeps it"]
     pub fn lease(&self) -> Lease {
         self.lease.clone()
     }
@@ -167,8 +169,10 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// if let Some(guard) = redlock.try_lock("cache", Duration::from_secs(10)).await? {
-    ///     guard.run(|lease| refresh(lease.fencing_token())).await??;
+    /// match redlock.try_lock("cache", Duration::from_secs(10)).await {
+    ///     Ok(guard) => guard.run(|lease| refresh(lease.fencing_token())).await??,
+    ///     Err(error) if error.is_busy() => println!("another instance is refreshing it"),
+    ///     Err(error) => return Err(error.into()),
     /// }
     /// # async fn refresh(_: u64) -> std::io::Result<()> { Ok(()) }
     /// # Ok(())
@@ -392,6 +396,7 @@ impl Lease {
     }
 
     /// Whether the lease is still valid; see [`LockGuard::is_held`].
+    #[must_use = "this only reports a lost lease, and stops no work"]
     pub fn is_held(&self) -> bool {
         !self.remaining().is_zero()
     }

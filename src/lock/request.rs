@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::BoxFuture;
+use futures::{TryFutureExt, future::BoxFuture};
 
 use crate::{
     driver::partitions::Client,
@@ -41,6 +41,22 @@ use crate::{
 /// the queue. When its turn comes, poll it within one `fifo_ephemeral_ttl`, or within the ttl if
 /// that is shorter. Otherwise the turn passes to the next request, and this request is first again
 /// once it is polled.
+///
+/// # Keep the guard
+///
+/// You hold the lock only while you have its [`LockGuard`]. Each of these lines compiles without a
+/// warning, and lets the code after it run without the lock:
+///
+/// | mistake | what happens |
+/// |---|---|
+/// | `let _ = request.await?;` | The guard is dropped at once. Name it `_guard`. |
+/// | `if request.await.is_ok() {` | The guard is dropped before the block. |
+/// | `_ = request => {` in `select!` | The branch also runs after an error. |
+/// | `let _guard = request.await;` | The variable may hold an error. Add the `?`. |
+/// | `let _guard = request;` | Nothing is sent. Add `.await?`. |
+/// | `let _guard = request.enqueue().await?;` | That is only a ticket. Call [`Ticket::acquire`]. |
+///
+/// [`run`](Self::run) avoids all of them, because it starts your work only under the lock.
 ///
 /// # Cancel safety
 ///
@@ -141,7 +157,7 @@ impl LockRequest {
     /// let (ttl, minute) = (Duration::from_secs(10), Duration::from_secs(60));
     /// let first = redlock.lock("hourly", ttl).min_hold(minute).try_acquire().await?;
     /// drop(first);
-    /// assert!(redlock.try_lock("hourly", ttl).await?.is_none());
+    /// assert!(redlock.try_lock("hourly", ttl).await.unwrap_err().is_busy());
     /// # Ok(())
     /// # }
     /// ```
@@ -197,7 +213,7 @@ impl LockRequest {
     /// let ttl = Duration::from_secs(10);
     /// let first = redlock.lock("config", ttl).shared().await?;
     /// let second = redlock.lock("config", ttl).shared().await?;
-    /// assert!(redlock.try_lock("config", ttl).await?.is_none());
+    /// assert!(redlock.try_lock("config", ttl).await.unwrap_err().is_busy());
     /// drop((first, second));
     /// let writer = redlock.lock("config", ttl).await?;
     /// # writer.release().await?;
@@ -255,12 +271,10 @@ impl LockRequest {
         self.await?.run(work).await
     }
 
-    /// Takes the lock if it is free and nobody waits for it; returns `None` if not.
+    /// Takes the lock if it is free and nobody waits for it, and fails otherwise.
     ///
-    /// A held lock gives `None`, never an error, and `None` always means that the nodes showed
-    /// another request. An error means that the attempt could not be decided. If several clients
-    /// try at once, the nodes settle which of them is first, which takes at most two
-    /// `node_timeout`s and a round trip. On a client that is still making its first connections,
+    /// If several clients try at once, the nodes settle which of them is first, which takes at most
+    /// two `node_timeout`s and a round trip. On a client that is still making its first connections,
     /// the attempt waits for them, for at most `connect_timeout`.
     ///
     /// # Cancel safety
@@ -269,9 +283,11 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoQuorum`] if too few nodes replied in `retry_count` attempts, or if they have
-    /// restarted too recently to vote. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
-    /// [`ErrorKind::InvalidArgument`].
+    /// - [`ErrorKind::Taken`] if the nodes showed another request. Check for that with
+    ///   [`Error::is_busy`].
+    /// - [`ErrorKind::NoQuorum`] if too few nodes replied in `retry_count` attempts, or if they have
+    ///   restarted too recently to vote. The lock may be free then.
+    /// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples
     ///
@@ -281,24 +297,20 @@ impl LockRequest {
     /// # async fn main() -> Result<(), redlock_fifo::Error> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
     /// let vendor = redlock.semaphore("vendor", 3);
-    /// if let Some(permit) = vendor.acquire(Duration::from_secs(10)).try_acquire().await? {
-    ///     permit.release().await?;
+    /// match vendor.acquire(Duration::from_secs(10)).try_acquire().await {
+    ///     Ok(permit) => permit.release().await?,
+    ///     Err(error) if error.is_busy() => println!("all three permits are in use"),
+    ///     Err(error) => return Err(error),
     /// }
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
+    pub async fn try_acquire(self) -> Result<LockGuard, Error> {
         let mut options = self.into_options()?;
         options.wait = Some(Wait::NO_WAIT);
 
-        let attempt = async {
-            match acquire(&options).await {
-                Ok(guard) => Ok(Some(guard)),
-                Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => Ok(None),
-                Err(error) => Err(error),
-            }
-        };
-        let token_of = |guard: &Option<LockGuard>| guard.as_ref().map(LockGuard::fencing_token);
+        let attempt = acquire(&options).map_err(Error::for_try);
+        let token_of = |guard: &LockGuard| Some(guard.fencing_token());
         options.trace("try_lock").run(attempt, token_of).await
     }
 
@@ -502,5 +514,24 @@ impl fmt::Debug for LockRequest {
             Some(options) => write!(f, "LockRequest({:?})", options.names),
             None => f.write_str("LockRequest(running)"),
         }
+    }
+}
+
+/// The future of [`FifoRedlock::try_lock`](crate::FifoRedlock::try_lock). It borrows nothing, so
+/// you can spawn it.
+#[must_use = "futures do nothing unless awaited"]
+pub struct TryLock(pub(crate) BoxFuture<'static, Result<LockGuard, Error>>);
+
+impl Future for TryLock {
+    type Output = Result<LockGuard, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(cx)
+    }
+}
+
+impl fmt::Debug for TryLock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TryLock").finish_non_exhaustive()
     }
 }

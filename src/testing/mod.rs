@@ -58,7 +58,7 @@ const CLIENT_HOST: HostId = 0;
 /// memory.server(0).stop();
 ///
 /// let guard = billing.lock("month-end", Duration::from_secs(10)).await?;
-/// assert!(reports.try_lock("month-end", Duration::from_secs(10)).await?.is_none());
+/// assert!(reports.try_lock("month-end", Duration::from_secs(10)).await.unwrap_err().is_busy());
 /// # guard.release().await?;
 /// # Ok(())
 /// # }

@@ -6,6 +6,7 @@ use std::{task::Poll, time::Duration};
 use redlock_fifo::{
     ErrorKind, FifoRedlock, LeaseLost, LockGuard, Ticket, testing::MemoryDeployment,
 };
+use test_support::Attempt;
 use tokio::time::sleep;
 
 use crate::rig::{EPHEMERAL, Outcome, TIMEOUT, TTL, settle};
@@ -280,14 +281,15 @@ async fn lead() {
 
 #[tokio::test(start_paused = true)]
 async fn try_lock() {
-    let act = async |scene: &Scene, (): &mut ()| scene.client.try_lock("r", TTL).await;
+    let act = async |scene: &Scene, (): &mut ()| scene.client.try_lock("r", TTL).await.decided();
     sweep(async |_| (), act, dropped).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn try_lock_of_a_held_resource() {
     let held = async |scene: &Scene| scene.next.lock("r", TTL).await.expect("it is free");
-    let act = async |scene: &Scene, _: &mut LockGuard| scene.client.try_lock("r", TTL).await;
+    let act =
+        async |scene: &Scene, _: &mut LockGuard| scene.client.try_lock("r", TTL).await.decided();
     sweep(held, act, dropped).await;
 }
 

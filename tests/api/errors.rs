@@ -5,6 +5,7 @@ use redlock_fifo::ErrorKind;
 use redlock_fifo::FifoRedlock;
 use redlock_fifo::testing::MemoryDeployment;
 use std::{pin::pin, time::Duration};
+use test_support::Attempt;
 
 use crate::rig::{Outcome, TIMEOUT, TTL, millis, secs, settle, with_defaults};
 
@@ -132,7 +133,7 @@ async fn a_client_that_is_shut_down_says_so() {
     mine.release().await.unwrap();
     shutdown.await.unwrap();
     guard.release().await.unwrap();
-    let again = other.try_lock("shorts", TTL).await.unwrap();
+    let again = other.try_lock("shorts", TTL).await.decided().unwrap();
     assert!(again.is_some(), "its places are free at once");
 }
 
@@ -188,7 +189,7 @@ async fn a_held_lock_excludes_and_the_second_caller_learns_why() {
         }
         ref kind => panic!("{kind:?}"),
     }
-    assert!(other.try_lock("shorts", TTL).await.unwrap().is_none());
+    assert!(other.try_lock("shorts", TTL).await.is_taken());
     assert!(guard.is_held());
 }
 

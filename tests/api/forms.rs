@@ -132,7 +132,7 @@ forms! { app;
         guard.release().await?;
         Ok(written)
     }
-    a_guard_from_a_try { app.request().try_acquire().await?.unwrap().run(|lease| app.step(lease)).await? }
+    a_guard_from_a_try { app.request().try_acquire().await?.run(|lease| app.step(lease)).await? }
     a_guard_from_a_ticket { app.request().enqueue().await?.acquire().await?.run(|lease| app.step(lease)).await? }
     a_spawned_run { Ok(tokio::spawn(app.request().run(free_function)).await.unwrap()?) }
 }

@@ -1,6 +1,7 @@
 //! `health`, and a client that starts before its nodes.
 
 use redlock_fifo::{BuildError, ErrorKind, FifoRedlock, NodeError, testing::MemoryDeployment};
+use test_support::Attempt;
 use tokio::time::{Instant, sleep};
 
 use crate::rig::{GRACE, TTL, client, secs};
@@ -12,7 +13,7 @@ const IDLE_HEARTBEAT: std::time::Duration = secs(21);
 /// Asserts that the report and an attempt to lock agree.
 async fn assert_ready(redlock: &FifoRedlock, expected: bool) {
     let health = redlock.health();
-    let attempt = redlock.try_lock("probe", TTL).await;
+    let attempt = redlock.try_lock("probe", TTL).await.decided();
     assert_eq!(
         (health.is_ready(), attempt.is_ok()),
         (expected, expected),

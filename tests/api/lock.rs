@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use redlock_fifo::LeaseLost;
 use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryDeployment};
+use test_support::Attempt;
 use tokio::time::{Instant, advance, sleep};
 
 use crate::rig::{
@@ -237,7 +238,7 @@ async fn a_timeout_below_the_round_trip_aborts_no_round() {
         let refused = guards.iter().find_map(|guard| guard.as_ref().err());
         assert_eq!(refused, None, "{pause} ms, {latency} ms away");
 
-        let tried = client.try_lock("l0", TTL).await;
+        let tried = client.try_lock("l0", TTL).await.decided();
         assert!(matches!(tried, Ok(None)), "{tried:?}");
         let ticket = client.lock("l0", TTL).enqueue().await.expect("recorded");
         drop(ticket);
@@ -323,7 +324,7 @@ async fn l1_every_call_ends_even_if_its_grant_cannot_be_completed() {
             let client = client.expect("memory nodes");
             let most = secs(60);
             let calls = async {
-                let _ = client.try_lock("r", ttl).await;
+                let _ = client.try_lock("r", ttl).await.decided();
                 let _ = client.lock("r", ttl).enqueue().await;
                 let _ = client.lock("r", ttl).await;
             };
@@ -343,7 +344,7 @@ async fn l1_none_of_a_burst_on_free_locks_is_refused() {
     let redlock = builder.connect().await.unwrap();
     let tries = (0..800).map(|n| redlock.try_lock(format!("t{n}"), GRACE));
     let (locks, tries) = tokio::join!(held(&redlock, 800, 30_000), try_join_all(tries));
-    assert!(tries.unwrap().iter().flatten().count() == locks.len());
+    assert_eq!(tries.unwrap().len(), locks.len());
 }
 
 #[tokio::test(start_paused = true)]
@@ -411,16 +412,16 @@ async fn unrelated_names_do_not_block_each_other() {
 
     let mut guards = Vec::new();
     for name in names {
-        let guard = client.try_lock(name, TTL).await.unwrap();
+        let guard = client.try_lock(name, TTL).await.decided().unwrap();
         guards.push(guard.unwrap_or_else(|| panic!("{name} is blocked")));
     }
     for name in names {
-        assert!(client.try_lock(name, TTL).await.unwrap().is_none());
+        assert!(client.try_lock(name, TTL).await.is_taken());
     }
 
     for suffix in ["queue", "waiters", "seq"] {
         let derived = format!("{{a}}:redlock-fifo:{suffix}");
-        let refused = client.try_lock(derived, TTL).await;
+        let refused = client.try_lock(derived, TTL).await.decided();
         assert!(
             matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))),
             "{refused:?}"
@@ -443,7 +444,7 @@ async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
         .await
         .unwrap();
     cluster.server(49).stop();
-    let refused = client.try_lock("r", TTL).await;
+    let refused = client.try_lock("r", TTL).await.decided();
     assert!(
         matches!(refused.kind(), Err(ErrorKind::NoQuorum { needed: 51, .. })),
         "{refused:?}"

@@ -5,6 +5,7 @@ use redlock_fifo::LeaseLost;
 use redlock_fifo::{
     ErrorKind, NodeError, NodeErrorKind, admin::Handoff, testing::MemoryDeployment,
 };
+use test_support::Attempt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::rig::{
@@ -109,11 +110,10 @@ async fn a_try_ends_within_a_few_round_trips_if_a_later_name_is_held() {
             .lock_all(["a", "b"], TTL)
             .try_acquire()
             .await
-            .unwrap()
-            .is_none()
+            .is_taken()
     );
     assert!(asked.elapsed() <= millis(10), "{:?}", asked.elapsed());
-    assert!(redlock.try_lock("a", TTL).await.unwrap().is_some());
+    assert!(redlock.try_lock("a", TTL).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,7 +168,7 @@ async fn a_guard_that_has_lost_one_name_renews_no_other() {
     guard.set_auto_extend(true);
     guard.extend(10 * TTL).await.unwrap_err();
     sleep(TTL).await;
-    assert!(redlock.try_lock("b", TTL).await.unwrap().is_some());
+    assert!(redlock.try_lock("b", TTL).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,13 +178,7 @@ async fn a_try_that_was_slow_does_not_keep_its_names_for_a_second_one() {
     let mut attempt = Box::pin(redlock.lock_all(["a", "b"], TTL).try_acquire());
     assert!((&mut attempt).now_or_never().is_none());
     sleep(secs(4)).await;
-    assert!(
-        timeout(millis(10), attempt)
-            .await
-            .unwrap()
-            .unwrap()
-            .is_none()
-    );
+    assert!(timeout(millis(10), attempt).await.unwrap().is_taken());
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,15 +191,14 @@ async fn several_locks_are_acquired_and_released_together() {
 
     let before = guard.fencing_token();
     for name in ["a", "b"] {
-        assert!(other.try_lock(name, TTL).await.unwrap().is_none());
+        assert!(other.try_lock(name, TTL).await.is_taken());
     }
     assert!(
         other
             .lock_all(["b", "c"], TTL)
             .try_acquire()
             .await
-            .unwrap()
-            .is_none()
+            .is_taken()
     );
 
     drop(
@@ -220,7 +213,6 @@ async fn several_locks_are_acquired_and_released_together() {
         .lock_all(["a", "b"], TTL)
         .try_acquire()
         .await
-        .unwrap()
         .expect("all free");
     assert!(guard.fencing_token() > before, "s2");
 
@@ -238,7 +230,7 @@ async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_n
     settle().await;
 
     let meanwhile = other.lock("c", TTL).await.unwrap();
-    assert!(other.try_lock("a", TTL).await.unwrap().is_none());
+    assert!(other.try_lock("a", TTL).await.is_taken());
 
     held.release().await.unwrap();
     settle().await;

@@ -6,6 +6,7 @@ use redlock_fifo::{
     BuildError, FifoRedlock,
     testing::{MemoryDeployment, Topology},
 };
+use test_support::Attempt;
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(10);
@@ -44,7 +45,7 @@ async fn a_restart_fails_the_calls_in_flight() {
     cluster.server(0).restart();
     sleep(Duration::from_secs(60)).await;
     cluster.server(1).stop();
-    let outcome = redlock.try_lock("b", TTL).await;
+    let outcome = redlock.try_lock("b", TTL).await.decided();
     assert!(matches!(outcome, Ok(Some(_))), "{outcome:?}");
 }
 

@@ -118,7 +118,12 @@ async fn a_lease_survives_a_short_outage_and_a_failover_of_every_topology() {
                 .unwrap(),
         );
         cluster.outage(secs(4));
-        assert!(redlock.try_lock("other", TTL).await.is_err());
+        assert!(
+            redlock
+                .try_lock("other", TTL)
+                .await
+                .is_err_and(|error| !error.is_busy())
+        );
 
         sleep(2 * TTL).await;
         guard.verify().await.unwrap();

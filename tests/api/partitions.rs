@@ -10,7 +10,7 @@ use redlock_fifo::{
 };
 use tokio::time::{Instant, sleep};
 
-use test_support::soon;
+use test_support::{Attempt, soon};
 
 const NODES: usize = 3;
 const TTL: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ async fn a_partition_that_was_never_used_recovers_from_a_failover_like_the_other
     cluster.fail_over();
     sleep(SECOND * 45).await;
     for name in NAMES {
-        assert!(client.try_lock(name, TTL).await.unwrap().is_some());
+        assert!(client.try_lock(name, TTL).await.is_ok());
     }
 }
 
@@ -47,7 +47,7 @@ async fn s2_one_token_serves_names_in_different_partitions() {
 
     sleep(TTL * 3).await;
     for name in NAMES {
-        assert!(other.try_lock(name, TTL).await.unwrap().is_none());
+        assert!(other.try_lock(name, TTL).await.is_taken());
     }
 
     all.release().await.unwrap();
@@ -120,8 +120,7 @@ async fn permits_are_counted_and_listed_in_every_partition() {
                 .acquire_many(2, TTL)
                 .try_acquire()
                 .await
-                .unwrap()
-                .is_none()
+                .is_taken()
         );
     }
 

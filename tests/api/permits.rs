@@ -8,6 +8,7 @@ use redlock_fifo::{
     admin::{Mode, RequestInfo},
     testing::MemoryDeployment,
 };
+use test_support::Attempt;
 use tokio::{
     task::JoinSet,
     time::{Instant, advance, sleep, timeout, timeout_at},
@@ -86,7 +87,10 @@ async fn simultaneous_tries_all_get_a_free_permit() {
     }
 
     let outcomes = tries.join_all().await;
-    assert_eq!(outcomes.into_iter().filter_map(Result::unwrap).count(), 50);
+    let permits = outcomes
+        .into_iter()
+        .filter_map(|outcome| outcome.decided().unwrap());
+    assert_eq!(permits.count(), 50);
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,7 +199,8 @@ async fn s8_each_client_is_served_by_its_own_limit() {
         let redlock = client(&nodes(&vec![2; count])).await;
         let two = redlock.semaphore("vendor", 2);
         let four = redlock.semaphore("vendor", 4);
-        let attempt = async |vendor: &Semaphore| vendor.acquire(TTL).try_acquire().await.unwrap();
+        let attempt =
+            async |vendor: &Semaphore| vendor.acquire(TTL).try_acquire().await.decided().unwrap();
         let mut held = vec![attempt(&two).await.unwrap(), attempt(&four).await.unwrap()];
         assert!(attempt(&two).await.is_none());
 
@@ -286,18 +291,12 @@ async fn a_try_gets_a_permit_at_once_or_not_at_all() {
 
     let mut permits = Vec::new();
     while permits.len() < 20 {
-        permits.extend(vendor.acquire(TTL).try_acquire().await.unwrap());
+        permits.extend(vendor.acquire(TTL).try_acquire().await.decided().unwrap());
     }
-    assert!(vendor.acquire(TTL).try_acquire().await.unwrap().is_none());
+    assert!(vendor.acquire(TTL).try_acquire().await.is_taken());
 
     // A lock with the same name is unrelated to the semaphore.
-    drop(
-        client
-            .try_lock("vendor", TTL)
-            .await
-            .unwrap()
-            .expect("unrelated"),
-    );
+    drop(client.try_lock("vendor", TTL).await.expect("unrelated"));
 
     let outcomes = [
         vendor.acquire(TTL).max_hold(Duration::ZERO).await.kind(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use redlock_fifo::ErrorKind;
 use redlock_fifo::LeaseLost;
 use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryDeployment};
+use test_support::Attempt;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
@@ -336,7 +337,7 @@ async fn extension_never_brings_a_flushed_lock_back() {
 
     sleep(TTL).await;
     assert_eq!(values(&cluster, "shorts"), [None, None, None]);
-    let next = client.try_lock("shorts", TTL).await.unwrap();
+    let next = client.try_lock("shorts", TTL).await.decided().unwrap();
     let next = next.expect("it is free");
     drop(guard);
     sleep(TTL).await;
@@ -354,7 +355,7 @@ async fn a_forgotten_guard_holds_no_longer_than_it_may() {
         .unwrap();
     std::mem::forget(client.lock("shorts", TTL).await.unwrap());
     sleep(TTL).await;
-    assert!(client.try_lock("shorts", TTL).await.unwrap().is_none());
+    assert!(client.try_lock("shorts", TTL).await.is_taken());
     let next = client.lock("shorts", TTL).wait_forever().await.unwrap();
     assert!(next.is_held());
 }

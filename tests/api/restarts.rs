@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockGuard, testing::MemoryDeployment};
+use test_support::Attempt;
 use tokio::time::{Instant, advance, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
@@ -24,7 +25,7 @@ async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     // One node restarts and another stops. Only two nodes reply, and one of them has lost its vote.
     cluster.server(0).restart();
     cluster.server(1).stop();
-    let refused = two.try_lock("r", ttl).await;
+    let refused = two.try_lock("r", ttl).await.decided();
     let is_unknown = matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. }));
     assert!(is_unknown || matches!(refused, Ok(None)), "{refused:?}");
 
@@ -269,7 +270,7 @@ async fn l5_a_lease_survives_restarts_while_a_minority_is_away() {
     for node in [0, 1] {
         sleep(2 * TTL).await;
         cluster.server(node).restart();
-        assert!(!matches!(other.try_lock("r", TTL).await, Ok(Some(_))), "S1");
+        assert!(other.try_lock("r", TTL).await.is_err(), "S1");
     }
     sleep(4 * TTL).await;
     assert!(guard.is_held());

@@ -5,6 +5,7 @@ use redlock_fifo::{
     FifoRedlock, LockRequest,
     testing::{MemoryDeployment, Topology},
 };
+use test_support::Attempt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::rig::{TTL, assert_invalid, client, millis, secs};
@@ -25,7 +26,8 @@ async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
                     .lock("job", TTL)
                     .min_hold(millis(700))
                     .try_acquire()
-                    .await;
+                    .await
+                    .decided();
                 runs += usize::from(guard.unwrap().is_some());
             }
 
@@ -74,7 +76,7 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
 
     sleep(secs(60)).await;
     drop(guard);
-    assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
+    assert!(redlock.try_lock("r", TTL).await.is_ok());
     assert_invalid(
         redlock.lock("r", TTL).min_hold(secs(u64::MAX)).await,
         "min_hold",
@@ -108,7 +110,11 @@ async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
             .lock("job", TTL)
             .min_hold(secs(90))
             .wait_for_servers(limit);
-        let ran = lock.try_acquire().await.map(|guard| guard.is_some());
+        let ran = lock
+            .try_acquire()
+            .await
+            .decided()
+            .map(|guard| guard.is_some());
         redlock.shutdown(TTL).await.unwrap();
         ran
     };
@@ -156,11 +162,7 @@ async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
         let has_guard = timeout(millis(limit), request).await.is_ok();
         sleep(secs(1)).await;
         assert_eq!(
-            redlock
-                .try_lock(format!("r{limit}"), TTL)
-                .await
-                .unwrap()
-                .is_none(),
+            redlock.try_lock(format!("r{limit}"), TTL).await.is_taken(),
             has_guard
         );
     }
@@ -186,7 +188,12 @@ async fn l1_a_try_does_not_report_a_holder_while_locks_are_paused() {
         .unwrap();
     let _waiter = tokio::spawn(redlock.lock("job", TTL));
     sleep(secs(20)).await;
-    assert!(redlock.try_lock("job", TTL).await.is_err());
+    assert!(
+        redlock
+            .try_lock("job", TTL)
+            .await
+            .is_err_and(|error| !error.is_busy())
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ use redlock_fifo::{
     ErrorKind, LeaseLost, Ticket,
     admin::{Handoff, Mode, RequestInfo},
 };
+use test_support::Attempt;
 
 use crate::rig::{Outcome, TTL, settle, with_defaults};
 
@@ -16,15 +17,7 @@ async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
     let other = with_defaults(&cluster).await;
 
     let writer = client.lock("r", TTL).await.unwrap();
-    assert!(
-        other
-            .lock("r", TTL)
-            .shared()
-            .try_acquire()
-            .await
-            .unwrap()
-            .is_none()
-    );
+    assert!(other.lock("r", TTL).shared().try_acquire().await.is_taken());
 
     let written = writer.fencing_token();
     drop(writer);
@@ -33,7 +26,7 @@ async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
     let read = [first.fencing_token(), second.fencing_token()];
     for reader in [first, second] {
         reader.verify().await.unwrap();
-        assert!(other.try_lock("r", TTL).await.unwrap().is_none());
+        assert!(other.try_lock("r", TTL).await.is_taken());
         reader.release().await.unwrap();
     }
     let writer = client.lock("r", TTL).await.unwrap();
@@ -51,7 +44,7 @@ async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
     let read = || client.lock("r", TTL).shared();
     let reader = read().await.unwrap();
     let mut writer = client.lock("r", TTL).enqueue().await.unwrap();
-    assert!(read().try_acquire().await.unwrap().is_none());
+    assert!(read().try_acquire().await.is_taken());
 
     let mut later = [
         read().enqueue().await.unwrap(),
@@ -93,7 +86,7 @@ async fn s6_several_names_can_be_shared() {
     let client = with_defaults(&cluster).await;
     let _first = client.lock_all(["a", "b"], TTL).shared().await.unwrap();
     let _second = client.lock_all(["b", "c"], TTL).shared().await.unwrap();
-    assert!(client.try_lock("c", TTL).await.unwrap().is_none());
+    assert!(client.try_lock("c", TTL).await.is_taken());
 }
 
 #[tokio::test(start_paused = true)]

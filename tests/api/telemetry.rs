@@ -4,7 +4,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::FutureExt;
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryDeployment};
-use test_support::events::{Listener, listed};
+use test_support::{
+    Attempt,
+    events::{Listener, listed},
+};
 use tokio::time::{advance, sleep};
 
 use crate::rig::{Outcome, RawKeys, TIMEOUT};
@@ -274,7 +277,7 @@ async fn a_call_without_a_guard_logs_its_error() {
             .contains("timed out after 1.0s while next in the queue (the lease in the way")
     );
     assert_eq!(listener.only("left the queue").number("wait_ms"), 1000);
-    assert!(redlock.try_lock("a", TTL).await.unwrap().is_none());
+    assert!(redlock.try_lock("a", TTL).await.is_taken());
 
     listener.only("left the queue");
     drop(held);

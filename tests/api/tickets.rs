@@ -9,6 +9,7 @@ use redlock_fifo::{
     ErrorKind,
     testing::{MemoryDeployment, MemoryServer},
 };
+use test_support::Attempt;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, assert_ready, task};
 
@@ -188,10 +189,7 @@ async fn f1_c4_a_ticket_whose_call_was_left_unpolled_is_in_the_queue() {
     assert!((&mut enqueue).now_or_never().is_none());
     sleep(millis(7000)).await;
     let mut ticket = enqueue.await.unwrap();
-    assert!(
-        two.try_lock("r", TTL).await.unwrap().is_none(),
-        "it asked later"
-    );
+    assert!(two.try_lock("r", TTL).await.is_taken(), "it asked later");
     ticket.acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -434,15 +432,8 @@ async fn an_attempt_and_work_have_the_options_of_their_request() {
         .max_hold(millis(1500))
         .try_acquire();
 
-    let held = once.await.unwrap().expect("it is free");
-    assert!(
-        client
-            .lock("pants", TTL)
-            .try_acquire()
-            .await
-            .unwrap()
-            .is_none()
-    );
+    let held = once.await.expect("it is free");
+    assert!(client.lock("pants", TTL).try_acquire().await.is_taken());
     assert_eq!(held.lost().await, LeaseLost::MaxHold);
 
     let work = client

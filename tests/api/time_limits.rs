@@ -5,6 +5,7 @@ use redlock_fifo::{
     ErrorKind, FifoRedlock, LockRequest,
     testing::{MemoryDeployment, Topology},
 };
+use test_support::Attempt;
 use tokio::time::{Instant, advance, sleep};
 use tokio_test::{assert_pending, task};
 
@@ -98,11 +99,11 @@ async fn a_stall_does_not_make_a_free_lock_look_taken() {
             advance(millis(stall)).await;
             let outcome = attempt.await;
             assert!(
-                !matches!(outcome, Ok(None)),
+                !outcome.is_taken(),
                 "a stall of {stall} ms after {after} ms"
             );
 
-            if let Ok(Some(guard)) = outcome {
+            if let Ok(guard) = outcome {
                 guard.release().await.unwrap();
             }
             sleep(TTL).await;

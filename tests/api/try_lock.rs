@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, future::join_all};
 use redlock_fifo::{Error, FifoRedlock, LockGuard, testing::MemoryDeployment};
+use test_support::Attempt;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -49,13 +50,18 @@ where
 
 #[tokio::test(start_paused = true)]
 async fn l3_one_of_five_simultaneous_tries_wins() {
-    let attempt = async |client: FifoRedlock| client.try_lock("r", TTL).await;
+    let attempt = async |client: FifoRedlock| client.try_lock("r", TTL).await.decided();
     assert_eq!(rounds_without_a_winner(attempt).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn l3_one_of_five_simultaneous_tries_of_several_names_wins() {
-    let attempt = |client: FifoRedlock| client.lock_all(["a", "b"], TTL).try_acquire();
+    let attempt = |client: FifoRedlock| {
+        client
+            .lock_all(["a", "b"], TTL)
+            .try_acquire()
+            .map(Attempt::decided)
+    };
     assert_eq!(rounds_without_a_winner(attempt).await, 0);
 }
 
@@ -71,7 +77,7 @@ async fn l4_a_node_in_its_grace_costs_a_try_lock_nothing_in_any_order_of_replies
             sleep(secs(4)).await;
 
             for moment in 0..4 {
-                let tried = redlock.try_lock("r", secs(10)).await;
+                let tried = redlock.try_lock("r", secs(10)).await.decided();
                 let guard = tried.unwrap_or_else(|error| {
                     panic!("{latencies:?}, {moment} s into the grace: {error}")
                 });
@@ -109,6 +115,7 @@ async fn l4_try_lock_does_not_wait_for_a_grace() {
             let out = one
                 .try_lock("r", millis(10_000))
                 .await
+                .decided()
                 .map(|guard| guard.is_some());
             assert!(
                 start.elapsed() < millis(1000),
@@ -132,7 +139,7 @@ async fn l4_try_lock_that_is_polled_after_its_votes_have_expired_tries_again() {
         let mut asked = Box::pin(redlock.try_lock("r", ttl));
         assert!(asked.as_mut().now_or_never().is_none());
         sleep(pause).await;
-        let guard = asked.await.unwrap();
+        let guard = asked.await;
         guard.expect("it is free").release().await.unwrap();
         redlock.shutdown(TIMEOUT).await.unwrap();
         assert!(cluster.servers().all(|node| node.get("r").is_none()));
@@ -154,7 +161,7 @@ async fn c4_try_lock_that_is_polled_now_and_then_gets_a_free_lock() {
             }
             sleep(millis(gap)).await;
         };
-        assert!(matches!(outcome, Ok(Some(_))), "{gap} ms: {outcome:?}");
+        assert!(outcome.is_ok(), "{gap} ms: {outcome:?}");
     }
 }
 
@@ -180,7 +187,7 @@ async fn split_attempts(busy: usize) -> Duration {
     let attempt = |redlock: FifoRedlock| {
         tokio::spawn(async move {
             let start = Instant::now();
-            redlock.try_lock("r", TTL).await.unwrap();
+            redlock.try_lock("r", TTL).await.decided().unwrap();
             start.elapsed()
         })
     };
@@ -214,5 +221,62 @@ async fn c3_a_try_does_not_overtake_the_release_of_a_busy_guard() {
         assert_eq!(guard.verify().await, Ok(()));
     }
     drop(guard);
-    assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
+    assert!(redlock.try_lock("r", TTL).await.is_ok());
+}
+
+/// Both lines are right for Tokio's `Mutex`.
+#[tokio::test(start_paused = true)]
+async fn s1_a_try_that_is_written_as_for_tokio_keeps_a_second_worker_out() {
+    let redlock = FifoRedlock::in_memory(1);
+    let _held = redlock.lock("r", TTL).await.unwrap();
+
+    let work = async {
+        let _guard = redlock.try_lock("r", TTL).await?;
+        Ok::<_, redlock_fifo::Error>("a second worker")
+    };
+    let error = work.await.unwrap_err();
+    assert!(error.is_busy() && error.is_retryable());
+    assert_eq!(
+        error.to_string(),
+        "lock `r`: another request holds it or waits for it"
+    );
+
+    if let Ok(_guard) = redlock.try_lock("r", TTL).await {
+        panic!("a second worker");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_try_borrows_neither_its_client_nor_its_name() {
+    let redlock = FifoRedlock::in_memory(1);
+    let name = String::from("r");
+    let attempt = tokio::spawn(redlock.try_lock(&name, TTL));
+
+    drop((redlock, name));
+    assert!(attempt.await.unwrap().is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_held_lock_is_busy_for_every_call_and_an_outage_for_none() {
+    let cluster = MemoryDeployment::new(1);
+    let builder = FifoRedlock::builder().memory(&cluster).fifo_queue_length(1);
+    let redlock = builder.connect().await.unwrap();
+    let request = || redlock.lock("r", TTL).wait_timeout(secs(1));
+    let are_busy = async || {
+        let errors = [
+            request().try_acquire().await.unwrap_err(),
+            request().await.unwrap_err(),
+            request().enqueue().await.unwrap_err(),
+        ];
+        errors.map(|error| error.is_busy())
+    };
+
+    let _held = request().await.unwrap();
+    let _waiter = request().wait_forever().enqueue().await.unwrap();
+    assert_eq!(are_busy().await, [true; 3]);
+
+    cluster.server(0).pause();
+    assert_eq!(are_busy().await, [false; 3]);
+    cluster.server(0).stop();
+    assert_eq!(are_busy().await, [false; 3]);
 }

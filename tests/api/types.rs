@@ -4,10 +4,11 @@ use std::{error::Error, time::Duration};
 
 use redlock_fifo::{
     BuildError, Builder, FifoRedlock, Health, Lease, LeaseLost, LockGuard, LockRequest, NodeError,
-    Positions, Semaphore, StillHeld, Ticket, WaitForLoss,
+    Positions, Semaphore, StillHeld, Ticket, TryLock, WaitForLoss,
     admin::{Admin, Holders, Inspection},
     testing::{MemoryDeployment, MemoryServer},
 };
+use test_support::Attempt;
 
 use crate::rig::TIMEOUT;
 
@@ -38,6 +39,7 @@ const _: () = {
 
     sent::<LockRequest>();
     unpinned::<LockRequest>();
+    sent::<TryLock>();
     sent::<WaitForLoss>();
     unpinned::<WaitForLoss>();
     sent::<Positions>();
@@ -71,7 +73,7 @@ async fn every_future_of_the_api_can_be_sent() {
     sendable(guard.verify()).await.unwrap();
     sendable(guard.extend(TTL)).await.unwrap();
     let mut ticket = sendable(client.lock("a", TTL).enqueue()).await.unwrap();
-    assert!(sendable(client.try_lock("a", TTL)).await.unwrap().is_none());
+    assert!(sendable(client.try_lock("a", TTL)).await.is_taken());
 
     sendable(guard.release()).await.unwrap();
     let guard = sendable(ticket.acquire()).await.unwrap();

@@ -41,15 +41,7 @@ async fn every_kind_of_request_supports_every_way_to_run() {
             let work = async |lease: redlock_fifo::Lease| assert!(lease.is_held());
             let ended = match way {
                 0 => request.await.unwrap().run(work).await,
-                1 => {
-                    request
-                        .try_acquire()
-                        .await
-                        .unwrap()
-                        .unwrap()
-                        .run(work)
-                        .await
-                }
+                1 => request.try_acquire().await.unwrap().run(work).await,
                 2 => {
                     request
                         .enqueue()
@@ -113,7 +105,7 @@ async fn a_lease_watches_the_lock_and_does_not_keep_it() {
         (lease.is_held(), lease.lost().await),
         (false, LeaseLost::Released)
     );
-    assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
+    assert!(redlock.try_lock("r", TTL).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
@@ -456,7 +448,7 @@ async fn c5_a_shutdown_releases_the_names_that_a_call_has_got_so_far() {
     let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
     assert_eq!(redlock.shutdown(secs(1)).await, Ok(()));
-    assert!(other.try_lock("a", TTL).await.unwrap().is_some());
+    assert!(other.try_lock("a", TTL).await.is_ok());
     assert_eq!(
         ticket.acquire().await.unwrap_err().kind(),
         &ErrorKind::ShutDown

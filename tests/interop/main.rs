@@ -13,7 +13,7 @@ use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::time::{Instant, sleep, timeout};
 
 use peer::{Package, Peer};
-use test_support::Server;
+use test_support::{Attempt, Server};
 
 const NAME: &str = "invoice:42";
 const TTL: Duration = Duration::from_secs(10);
@@ -97,7 +97,7 @@ async fn it_excludes_us(package: Package) {
     assert!(peer.locks(NAME, LONG));
 
     let theirs = settled(&servers, true).await;
-    assert!(redlock.try_lock(NAME, TTL).await.unwrap().is_none());
+    assert!(redlock.try_lock(NAME, TTL).await.is_taken());
     let ticket = redlock.lock(NAME, TTL).enqueue().await.unwrap();
     ticket.leave().await.unwrap();
     let mut ticket = redlock.lock(NAME, TTL).enqueue().await.unwrap();

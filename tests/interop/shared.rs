@@ -9,7 +9,7 @@ use futures::{
 use redlock_fifo::Ticket;
 use tokio::time::sleep;
 
-use test_support::Server;
+use test_support::{Attempt, Server};
 
 use crate::{
     LONG, NAME, TTL, client, ours,
@@ -44,7 +44,7 @@ pub(crate) async fn it_excludes_readers(package: Package) {
     assert!(peer.locks(NAME, LONG));
 
     settled(&servers, true).await;
-    assert!(read().try_acquire().await.unwrap().is_none());
+    assert!(read().try_acquire().await.is_taken());
     let mut tickets = try_join_all((0..3).map(|_| read().enqueue()))
         .await
         .unwrap();

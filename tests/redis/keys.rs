@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use redlock_fifo::NodeError;
 use redlock_fifo::NodeErrorKind;
-use test_support::{TIMEOUT, builder, causes, client, servers};
+use test_support::{Attempt, TIMEOUT, builder, causes, client, servers};
 use tokio::time::timeout;
 
 const TTL: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
             server.command(&["SET", &format!("app:{name}"), "a holder", "EX", "600"]);
             server.command(&words);
         }
-        match redlock.try_lock(&name, TTL).await {
+        match redlock.try_lock(&name, TTL).await.decided() {
             // A counter that is not an integer is overwritten.
             Ok(tried) => assert!(tried.is_none(), "S1: {words:?}"),
             Err(error) => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redis::Value;
-use test_support::{Server, TIMEOUT, client, servers, until_in_queue};
+use test_support::{Attempt, Server, TIMEOUT, client, servers, until_in_queue};
 
 const TTL: Duration = Duration::from_secs(10);
 const UNLOCK: &str = r#"if redis.call("get",KEYS[1]) == ARGV[1] then return redis.call("del",KEYS[1]) else return 0 end"#;
@@ -25,7 +25,11 @@ async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
     let held = &servers[..3];
     assert!(held.iter().all(|server| peer_locks(server, "60000")));
 
-    let tried = redlock.try_lock("r", TTL).await.expect("all answer");
+    let tried = redlock
+        .try_lock("r", TTL)
+        .await
+        .decided()
+        .expect("all answer");
     assert!(tried.is_none(), "{tried:?}");
 
     let waiter = tokio::spawn(redlock.lock("r", TTL).wait_forever());
@@ -66,7 +70,11 @@ async fn a_peer_with_a_binary_value_is_reported_as_the_holder() {
     for server in &servers {
         assert_eq!(server.command(&["EVAL", lock, "1", "r"]), Value::Okay);
     }
-    let tried = redlock.try_lock("r", TTL).await.expect("all answer");
+    let tried = redlock
+        .try_lock("r", TTL)
+        .await
+        .decided()
+        .expect("all answer");
     assert!(tried.is_none(), "{tried:?}");
     let inspection = redlock.admin().inspect("r").await.expect("all answer");
     let holder = inspection.holders().first().expect("the peer");

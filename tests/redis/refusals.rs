@@ -5,7 +5,8 @@ use std::{fmt::Debug, time::Duration};
 use futures::future::join_all;
 use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, Ticket};
 use test_support::{
-    Server, TIMEOUT, builder, calls, causes, events::Listener, left, now, servers, until, waiting,
+    Attempt, Server, TIMEOUT, builder, calls, causes, events::Listener, left, now, servers, until,
+    waiting,
 };
 use tokio::time::{sleep, timeout};
 
@@ -248,7 +249,7 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         cause.befall_all(&servers).await;
         let since = now();
 
-        let tried = clients[1].try_lock("other", TTL).await;
+        let tried = clients[1].try_lock("other", TTL).await.decided();
         assert!(cause.is_why(&tried), "L1: {tried:?}");
         let extended = guard.extend(TTL).await;
         assert!(cause.is_why(&extended), "L6: {extended:?}");

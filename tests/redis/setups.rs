@@ -7,7 +7,8 @@ use std::{
 
 use redlock_fifo::{BuildError, Builder, Credentials, FifoRedlock};
 use test_support::{
-    Server, TIMEOUT, builder, listening, now, patient, residue, servers, until, until_in_queue,
+    Attempt, Server, TIMEOUT, builder, listening, now, patient, residue, servers, until,
+    until_in_queue,
 };
 use tokio::time::timeout;
 
@@ -166,9 +167,9 @@ async fn databases_of_a_server_have_locks_of_their_own() {
     let zeroth = client_at(&server.url()).await;
     let guard = third.lock("r", TTL).await.expect("free");
 
-    let other = zeroth.try_lock("r", TTL).await.expect("answered");
+    let other = zeroth.try_lock("r", TTL).await.decided().expect("answered");
     assert!(other.is_some());
-    assert!(third.try_lock("r", TTL).await.expect("answered").is_none());
+    assert!(third.try_lock("r", TTL).await.is_taken());
 
     let missing = refusal(&format!("{}/99", server.url())).await;
     assert_eq!(missing, "the server has no such database");

@@ -8,7 +8,7 @@ use std::{
 use futures::FutureExt;
 use redlock_fifo::{ErrorKind, LeaseLost, LockGuard};
 use serde_json::{Value, json};
-use test_support::{Server, client, eventually, residue, servers, until_in_queue_for};
+use test_support::{Attempt, Server, client, eventually, residue, servers, until_in_queue_for};
 
 use super::{
     command, first_line,
@@ -248,14 +248,7 @@ async fn s6_a_lease_that_is_revoked_from_a_reader_keeps_writers_out_for_its_ttl(
 
     drop(first);
     second.release().await.expect("held");
-    assert!(
-        client(&servers)
-            .await
-            .try_lock(NAME, TTL)
-            .await
-            .expect("a quorum")
-            .is_none()
-    );
+    assert!(client(&servers).await.try_lock(NAME, TTL).await.is_taken());
 
     let (told, _) = ask(&servers, &["list"]);
     assert!(

@@ -81,9 +81,11 @@ async fn report(app: &App, tick: u64) -> anyhow::Result<()> {
         .redlock
         .lock(format!("report:{tick}"), app.settings.lock_ttl);
     let request = request.min_hold(TICK_HOLD).wait_for_servers(SERVER_WAIT);
-    let Some(guard) = request.try_acquire().await? else {
+    let guard = match request.try_acquire().await {
+        Ok(guard) => guard,
         // Another replica has this tick.
-        return Ok(());
+        Err(error) if error.is_busy() => return Ok(()),
+        Err(error) => return Err(error.into()),
     };
 
     guard.run(|_lease| app.store.add_report(tick)).await??;

@@ -33,7 +33,7 @@ async fn s1_a_client_follows_an_address_that_moves_while_the_old_server_lives() 
     sleep(secs(121)).await;
     listener.only("address leads to another server");
     assert_eq!(connections(&cluster, 0), 0);
-    assert!(!matches!(early.try_lock("r", TTL).await, Ok(Some(_))));
+    assert!(early.try_lock("r", TTL).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -228,7 +228,7 @@ async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid
             .try_lock("r", TTL)
             .await
             .unwrap();
-        guard.unwrap().release().await.unwrap();
+        guard.release().await.unwrap();
     }
 }
 

@@ -126,7 +126,13 @@ async fn s1_two_hostile_nodes_of_three_never_grant_the_lock() {
     for (bytes, closes) in misbehaviours() {
         let name = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
         let (cluster, client) = beside(2, bytes, closes).await;
-        assert!(client.try_lock("r", TTL).await.is_err(), "{name:?}");
+        assert!(
+            client
+                .try_lock("r", TTL)
+                .await
+                .is_err_and(|error| !error.is_busy()),
+            "{name:?}"
+        );
 
         let refused = client
             .lock("r", TTL)

@@ -136,7 +136,7 @@ async fn a_service_that_hides_its_uptime_makes_a_new_client_wait_only_on_request
         remote().connect(),
         remote().wait_after_cold_start(true).connect()
     );
-    let guard = usual.unwrap().try_lock("r", TTL).await.unwrap().unwrap();
+    let guard = usual.unwrap().try_lock("r", TTL).await.unwrap();
     assert!(!cautious.unwrap().health().is_ready());
     cluster.network.state().link(0, 0).blocks_connecting = true;
     sleep(2 * GRACE).await;
@@ -229,7 +229,6 @@ async fn a_try_reconnects_first_if_its_connection_has_just_closed() {
         redlock
             .try_lock("r", TTL)
             .await
-            .unwrap()
             .unwrap()
             .release()
             .await

@@ -2,8 +2,7 @@
 //! `docs::faults` is printed from it.
 //!
 //! Besides the numbered promises, the table names three checks: "S2 in sequence"
-//! (`promises::safety`), "whole lease" (`whole`), and "verdicts", which says that an error or a
-//! `None` is true.
+//! (`promises::safety`), "whole lease" (`whole`), and "verdicts", which says that an error is true.
 
 /// A fault, what it voids, and why.
 pub(super) struct Fault {

@@ -315,7 +315,7 @@ pub(super) enum What {
     Unpolled(u16),
     /// A guard was handed out with this fencing token.
     Had(u16, u64),
-    /// A try returned `None`.
+    /// A try found its lock taken.
     NotHad(u16),
     /// `run` has begun its work.
     Works(u16),

@@ -414,10 +414,12 @@ impl Worker {
         }
     }
 
-    async fn on_tried(&mut self, call: u16, outcome: Result<Option<LockGuard>, Error>) {
+    async fn on_tried(&mut self, call: u16, outcome: Result<LockGuard, Error>) {
         match outcome {
-            Ok(Some(guard)) => self.hold(call, guard, false).await,
-            Ok(None) => self.sim.note(What::NotHad(call)),
+            Ok(guard) => self.hold(call, guard, false).await,
+            Err(error) if matches!(error.kind(), ErrorKind::Taken { .. }) => {
+                self.sim.note(What::NotHad(call))
+            }
             Err(error) => self.note_failure(call, &error),
         }
     }
@@ -787,15 +789,15 @@ async fn acquire_by(
     request: LockRequest,
     sim: Sim,
     call: u16,
-) -> Result<Option<LockGuard>, Error> {
+) -> Result<LockGuard, Error> {
     match kind {
         Kind::TryLock => request.try_acquire().await,
-        Kind::Lock => request.await.map(Some),
+        Kind::Lock => request.await,
         Kind::Enqueue => {
             let mut ticket = request.enqueue().await?;
             sim.note(What::Recorded(call));
             sim.note(What::Polled(call));
-            ticket.acquire().await.map(Some)
+            ticket.acquire().await
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt::Debug, thread, time::Duration};
 
-use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock, NodeError};
+use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock, LockGuard, NodeError};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::{
@@ -92,6 +92,32 @@ pub fn causes<T: Debug>(outcome: &Result<T, Error>) -> Vec<NodeError> {
         panic!("expected no quorum: {outcome:?}");
     };
     failures.clone()
+}
+
+/// The outcome of a try. A test must not take a busy lock for an outage, or the reverse.
+pub trait Attempt {
+    /// Whether another request was in the way.
+    fn is_taken(&self) -> bool;
+
+    /// The guard, or `None` if the lock was taken. Only a try that was not decided is an error.
+    fn decided(self) -> Result<Option<LockGuard>, Error>;
+}
+
+impl Attempt for Result<LockGuard, Error> {
+    fn is_taken(&self) -> bool {
+        matches!(
+            self.as_ref().map_err(Error::kind),
+            Err(ErrorKind::Taken { .. })
+        )
+    }
+
+    fn decided(self) -> Result<Option<LockGuard>, Error> {
+        if self.is_taken() {
+            Ok(None)
+        } else {
+            self.map(Some)
+        }
+    }
 }
 
 /// All events named `name`.

@@ -103,8 +103,10 @@ fn lock_patiently(client: &FifoRedlock, name: &str) -> LockRequest {
 /// Checks that `waiter` is kept out while `first` is held, and that it gets the lock with a higher
 /// token when `first` is released. Returns the waiter's guard.
 async fn take_over(waiter: &FifoRedlock, name: &str, first: LockGuard) -> Outcome<LockGuard> {
-    if waiter.try_lock(name, TTL).await?.is_some() {
-        return Err("two clients held the lock".into());
+    match waiter.try_lock(name, TTL).await {
+        Ok(_guard) => return Err("two clients held the lock".into()),
+        Err(error) if error.is_busy() => {}
+        Err(error) => return Err(error.into()),
     }
 
     let first_token = first.fencing_token();

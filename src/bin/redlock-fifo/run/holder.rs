@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_fifo::{Error, ErrorKind, FifoRedlock, LockGuard, LockRequest};
+use redlock_fifo::{Error, FifoRedlock, LockGuard, LockRequest};
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpid, getppid, setsid},
@@ -161,9 +161,7 @@ impl Holder<'_> {
 
         match outcome {
             Ok(guard) => Ok(guard),
-            Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
-                Err(self.conflict(&error).await)
-            }
+            Err(error) if error.is_busy() => Err(self.conflict(&error).await),
             Err(error) => Err(error.into()),
         }
     }

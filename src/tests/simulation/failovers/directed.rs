@@ -236,12 +236,8 @@ impl Stage {
 
     /// Asserts that a client gets a free lock without waiting.
     async fn assert_locks(&self, client: usize) {
-        let guard = self
-            .redlock(client)
-            .try_lock("free", secs(3))
-            .await
-            .unwrap();
-        assert!(guard.is_some());
+        let guard = self.redlock(client).try_lock("free", secs(3)).await;
+        assert!(guard.is_ok(), "{guard:?}");
     }
 }
 
@@ -424,7 +420,7 @@ fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
             );
 
             let outcome = stage.redlock(client).try_lock("free", secs(3)).await;
-            assert!(outcome.unwrap_err().is_retryable());
+            assert!(outcome.is_err_and(|error| error.is_retryable() && !error.is_busy()));
         }
 
         stage.set_condition(hung, Condition::Running);
@@ -952,8 +948,8 @@ fn l9_the_releases_of_the_oldest_requests_are_repeated_and_keep_their_holds() {
         stage.fail_over(Failover::Crash, &[0; CLIENTS]);
         pass(2000).await;
 
-        assert!(other.try_lock("busy", ttl).await.unwrap().is_some());
-        assert!(other.try_lock("tick", ttl).await.unwrap().is_none());
+        assert!(other.try_lock("busy", ttl).await.is_ok());
+        assert!(other.try_lock("tick", ttl).await.unwrap_err().is_busy());
         Vec::new()
     });
 }

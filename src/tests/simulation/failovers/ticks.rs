@@ -142,8 +142,7 @@ fn start_attempt(stage: &mut Stage, host: usize, tick: Tick) -> Attempt {
     let service = stage.processes[host].redlock.clone();
     tokio::spawn(async move {
         pass(clock_behind).await;
-        let guard = tick.try_acquire(&service).await?;
-        Ok(guard.is_some())
+        has_won(tick.try_acquire(&service).await)
     })
 }
 
@@ -161,19 +160,28 @@ async fn attempt_in_new_process(
     sim.with(|world| world.lives[CRON] = hosts_life);
 
     let outcome = tick.try_acquire(&redlock).await;
-    if exits_abruptly && matches!(outcome, Ok(Some(_))) {
+    if exits_abruptly && outcome.is_ok() {
         life.end();
         return Ok(true);
     }
 
     // This drops the guard, for which the shutdown would wait.
-    let has_run = outcome.map(|guard| guard.is_some());
+    let has_run = has_won(outcome);
     let _ = redlock.shutdown(PATIENT_SHUTDOWN).await;
     has_run
 }
 
+/// Whether an attempt has got the tick. Losing to another host is no error.
+fn has_won(outcome: Result<LockGuard, Error>) -> Result<bool, Error> {
+    match outcome {
+        Ok(_guard) => Ok(true),
+        Err(error) if error.is_busy() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 impl Tick {
-    async fn try_acquire(self, redlock: &FifoRedlock) -> Result<Option<LockGuard>, Error> {
+    async fn try_acquire(self, redlock: &FifoRedlock) -> Result<LockGuard, Error> {
         let name = format!("tick{}", self.number);
         let request = match self.guarded_by {
             Guard::Lock => redlock.lock(name, TTL),

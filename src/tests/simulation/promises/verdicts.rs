@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::tests::simulation::history::{History, Violation, What};
 
-/// L1: a try returns `None` only if it has overlapped with another request for its resource.
+/// L1: a try finds its lock taken only if it has overlapped with another request for its resource.
 pub(super) fn verdicts(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut requests = Requests {

@@ -352,7 +352,7 @@ impl Scenario<'_> {
         self.note(What::Asks(call));
         let attempt = redlock.try_lock(&name, Duration::from_millis(ttl));
         let outcome = within_life(life, on_behalf_of(call, attempt)).await;
-        outcome.ok().flatten()
+        outcome.ok()
     }
 
     /// Releases the guard of a try, if it has got one, and notes the end of the call.
