@@ -11,10 +11,13 @@ use std::{
 };
 
 use futures::FutureExt;
-use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryDeployment};
+use redlock_fifo::{
+    ErrorKind, FifoRedlock, LeaseLost, LockGuard,
+    testing::{MemoryDeployment, Topology},
+};
 use tokio::{
     task::JoinHandle,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::rig::{
@@ -315,4 +318,68 @@ async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
     for node in cluster.servers() {
         node.resume();
     }
+}
+
+/// Shuts `holder` down while `guard` is at work, and then lets `event` happen. Asserts that another
+/// client gets the lock only after the time that the guard had promised to its work.
+async fn assert_left_to_expire(
+    holder: &FifoRedlock,
+    guard: LockGuard,
+    rival: &FifoRedlock,
+    event: impl Future<Output = ()>,
+) {
+    let promised = Instant::now() + guard.remaining();
+    assert!(holder.shutdown(Duration::ZERO).await.is_err());
+    event.await;
+
+    let _next = rival.lock("r", TTL).await.unwrap();
+    assert!(Instant::now() >= promised);
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_a_failover_repeats_no_earlier_release_of_a_lease_that_outlives_the_shutdown() {
+    let cluster = MemoryDeployment::replicated(Topology::Sentinel);
+    let (holder, rival) = tokio::join!(client(&cluster), client(&cluster));
+
+    // The ticket leaves its turn unused, and so releases its first vote.
+    let mut ticket = holder.lock("r", secs(30)).enqueue().await.unwrap();
+    sleep(secs(6)).await;
+    let guard = ticket.acquire().await.unwrap();
+
+    assert_left_to_expire(&holder, guard, &rival, async { cluster.fail_over() }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_a_refused_renewal_does_not_release_a_lease_that_outlives_the_shutdown() {
+    let cluster = MemoryDeployment::new(1);
+    let (holder, rival) = tokio::join!(client(&cluster), client(&cluster));
+    let guard = holder.lock("r", secs(30)).await.unwrap();
+
+    cluster.server(0).set_latency(millis(100));
+    cluster.server(0).refuse_writes(true);
+    assert!(timeout(millis(10), guard.verify()).await.is_err());
+
+    let recovery = async {
+        sleep(secs(1)).await;
+        cluster.server(0).refuse_writes(false);
+    };
+    assert_left_to_expire(&holder, guard, &rival, recovery).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_a_shutdown_does_not_give_up_a_vote_that_a_new_primary_lacks() {
+    let cluster = MemoryDeployment::replicated(Topology::Sentinel);
+    let (holder, rival) = tokio::join!(client(&cluster), client(&cluster));
+    let guard = holder.lock("r", secs(30)).await.unwrap();
+
+    cluster.fail_over();
+    let primary = cluster.primaries().remove(0);
+    primary.forget("r");
+    primary.set_latency(millis(20));
+
+    // The holder's repair has run, and its reply is still on the way.
+    while primary.command(&["GET", "r"]).unwrap().is_none() {
+        sleep(millis(1)).await;
+    }
+    assert_left_to_expire(&holder, guard, &rival, async {}).await;
 }

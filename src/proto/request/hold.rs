@@ -101,8 +101,9 @@ impl Request {
         self.lose(why, cx);
 
         // A node without the vote has at most a place in its queue, and releasing that is harmless.
+        // But a release would also end the validity of a vote that the node has only forgotten.
         for vote in &mut self.votes {
-            if !vote.is_denied() {
+            if !vote.is_denied() || vote.is_valid(cx.now) {
                 vote.abandon();
             }
         }

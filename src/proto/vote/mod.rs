@@ -255,9 +255,12 @@ impl Vote {
         }
     }
 
-    /// Leaves the vote to expire on the node, so that no release is sent for it.
+    /// Leaves the vote to expire on the node, so that no release is sent for it, not even after a
+    /// refusal or a failover.
     pub(crate) fn abandon(&mut self) {
         self.remains_until = None;
+        self.remains_until_if_refused = None;
+        self.remains_until_unless_released = None;
     }
 
     /// Allows for the node having a vote or a place of the request until `time`.

@@ -63,6 +63,8 @@ pub(super) struct World {
     /// The calls whose `lost()` is being awaited, and whether it has resolved.
     pub(super) has_heard_of_loss: BTreeMap<u16, bool>,
 
+    /// By host, the end of the last lease on its own lock that a shutdown has left to expire.
+    pub(super) left_to_expire: BTreeMap<usize, Ms>,
     /// By time, and then by serial, so that actions for one time run in the order of their entry.
     agenda: BTreeMap<(Ms, u64), Action>,
     last_serial: u64,
@@ -146,6 +148,7 @@ impl Sim {
             checks_to_skip: 0,
             guards: Vec::new(),
             has_heard_of_loss: BTreeMap::new(),
+            left_to_expire: BTreeMap::new(),
             agenda: BTreeMap::new(),
             last_serial: 0,
             must_reschedule: false,

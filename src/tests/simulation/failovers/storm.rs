@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 
 use super::{
     faults,
@@ -13,9 +16,10 @@ use super::{
     work::{is_shut_down, spawn_caller},
 };
 use crate::{
-    FifoRedlock,
+    FifoRedlock, LeaseLost, LockGuard,
+    proto::timing::as_millis,
     tests::simulation::{
-        chaos, history::Ms, life::Life, rng::SeededRng, run::Process, work::Worker,
+        chaos, history::Ms, life::Life, rng::SeededRng, run::Process, work::Worker, world::Sim,
     },
 };
 
@@ -101,7 +105,7 @@ fn end_process(stage: &mut Stage, client: usize) {
 fn start_work(stage: &mut Stage, client: usize, end: Ms) -> JoinHandle<()> {
     let Process { redlock, life } = stage.processes[client].clone();
     let worker = Worker::of_every_kind(&stage.sim, client, &redlock, stage.rng.fork(), &TTLS, end);
-    let own_lock = keep_own_lock(redlock, client, stage.rng.fork());
+    let own_lock = keep_own_lock(stage.sim.clone(), redlock, client, stage.rng.fork());
 
     spawn_caller(&life, async move {
         tokio::select! {
@@ -114,7 +118,7 @@ fn start_work(stage: &mut Stage, client: usize, end: Ms) -> JoinHandle<()> {
 
 /// Holds a lock that no other host wants, and takes it again whenever it is lost. Returns when the
 /// client is shut down.
-async fn keep_own_lock(redlock: FifoRedlock, client: usize, mut rng: SeededRng) {
+async fn keep_own_lock(sim: Sim, redlock: FifoRedlock, client: usize, mut rng: SeededRng) {
     while !is_shut_down(&redlock) {
         let ttl = Duration::from_secs(rng.pick(&[10, 30]));
         let min_hold = Duration::from_secs(rng.pick(&[0, 0, 0, 20]));
@@ -123,12 +127,42 @@ async fn keep_own_lock(redlock: FifoRedlock, client: usize, mut rng: SeededRng) 
             return;
         };
 
-        // A ticket that has been granted renews its vote in another way than a guard does.
-        sleep(rng.millis(4000)).await;
+        // A ticket that has been granted renews its vote in another way than a guard does. One
+        // that waits for longer stands aside, and so has a release behind it.
+        sleep(rng.millis(8000)).await;
 
         let Ok(guard) = ticket.acquire().await else {
             return;
         };
-        guard.lost().await;
+        hold_own_lock(&sim, client, &guard).await;
+    }
+}
+
+/// Keeps `guard` until it is lost. If a shutdown ends it, the next process on the host must not get
+/// the lock before the time that the guard had promised to its work.
+async fn hold_own_lock(sim: &Sim, client: usize, guard: &LockGuard) {
+    sim.with(|world| {
+        if world
+            .left_to_expire
+            .get(&client)
+            .is_some_and(|until| world.now() < *until)
+        {
+            world.broken(
+                "S3",
+                &[],
+                format!("a shutdown has freed the lock of client {client}"),
+            );
+        }
+    });
+
+    loop {
+        let promised = sim.now() + as_millis(guard.remaining());
+        let Ok(why) = timeout(Duration::from_secs(1), guard.lost()).await else {
+            continue;
+        };
+        if why == LeaseLost::ShutDown {
+            sim.with(|world| world.left_to_expire.insert(client, promised));
+        }
+        return;
     }
 }
