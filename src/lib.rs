@@ -40,7 +40,7 @@
 //! | work that stops if the lock is lost | [`lock(name, ttl).run(work)`](LockRequest::run) |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
 //! | to see your position in the queue | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
-//! | a scheduled job that runs only once | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
+//! | a scheduled job that runs at most once | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
 //! | many readers or one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
 //! | at most *n* holders at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |

@@ -266,6 +266,10 @@ impl FifoRedlock {
     /// locks, so that it can finish. That does not extend to a task that the work spawns, or to
     /// code that merely holds a guard.
     ///
+    /// A request that has won its lock, and is storing its [`min_hold`](LockRequest::min_hold), still
+    /// gets its guard if you keep polling it. If that takes until about 2 s before `limit`, the
+    /// request fails, and the client releases the lock and logs a warning.
+    ///
     /// Returns once all guards are gone and a quorum of the nodes has confirmed each release.
     /// Within `limit`, it waits up to two `node_timeout`s more for the other nodes. On a server
     /// with replicas, the client then leaves, so that no failover waits for it. If one is under

@@ -141,9 +141,13 @@ impl Entry {
             let round = self.update(|request, cx| request.prepare_hold(min_hold, cx.now));
             self.confirm(round, Time::NEVER).await?;
 
-            // If the lease has ended during this wait, the next turn of the loop reports that loss.
-            let is_replicated = self.replicate(round).await;
-            if is_replicated && !self.remaining().is_zero() {
+            // If the lease ends during this wait, the next turn of the loop reports that loss.
+            let is_replicated = tokio::select! {
+                biased;
+                _ = self.watch().lost() => false,
+                is_replicated = self.replicate(round) => is_replicated,
+            };
+            if is_replicated {
                 return Ok(());
             }
         }

@@ -68,7 +68,15 @@ impl Client {
     /// passes first, leaves the remaining leases to expire, and returns their names.
     pub(crate) async fn shut_down(&self, limit: Duration) -> Result<(), StillHeld> {
         let clock = self.table.clock;
+        let linger = self.table.settings.timing.linger();
+        let time_to_leave = linger.saturating_mul(2).min(limit / 2);
         let limit = clock.now().plus(limit);
+
+        // A call that has won a scheduled job may still get its guard, because nobody else will run that
+        // job. It has to give up in time for its release, and for the client to leave.
+        self.restrict(Admits::Winners);
+        self.on_all(|table| table.finish_winners(limit.minus(time_to_leave)))
+            .await;
 
         self.restrict(Admits::Nested);
         self.finish_work(limit).await;
@@ -85,7 +93,7 @@ impl Client {
 
         // Give the slower nodes a moment to confirm the releases too. Keys left there block nobody,
         // but the next holder would lack those votes, and one more fault could end its lease.
-        let linger_until = clock.now().plus(self.table.settings.timing.linger());
+        let linger_until = clock.now().plus(linger);
         self.on_all(|table| table.finish(linger_until.min(limit)))
             .await;
 

@@ -49,6 +49,8 @@ const CROWD: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Admits {
     All,
+    /// As at the next stage, but a call that only has to store its `min_hold` may also finish.
+    Winners,
     /// Only requests from work that runs under a lease, because that work has to finish.
     Nested,
     None,
@@ -58,7 +60,7 @@ impl Admits {
     pub(super) fn request(self, is_nested: bool) -> bool {
         match self {
             Self::All => true,
-            Self::Nested => is_nested,
+            Self::Winners | Self::Nested => is_nested,
             Self::None => false,
         }
     }
@@ -681,7 +683,8 @@ impl State {
         let mut refused = Vec::new();
         for (&key, row) in &self.rows {
             let is_nested = row.owner == Owner::Caller { is_nested: true };
-            if !admits.request(is_nested) {
+            let may_finish = admits == Admits::Winners && row.request.is_winner();
+            if !admits.request(is_nested) && !may_finish {
                 refused.push(key);
             }
         }

@@ -446,6 +446,12 @@ impl Table {
         })
     }
 
+    /// Waits until no call is storing its `min_hold`, or until `limit`.
+    pub(super) async fn finish_winners(&self, limit: Time) {
+        let is_done = |request: &Request, _: Cx<'_>| !request.is_winner();
+        self.wait_for_all(is_done, limit).await;
+    }
+
     /// Waits until no guard has a lease, or until `limit`.
     pub(super) async fn finish_work(&self, limit: Time) {
         let is_done = |request: &Request, _: Cx<'_>| !request.has_guard();

@@ -210,6 +210,18 @@ impl Acquisition {
     /// Makes the collected leases ready for a guard, and returns their common token. Returns `None`
     /// if a lease is missing or lost.
     async fn complete(&mut self) -> Result<Option<u64>, Error> {
+        if self.held.len() < self.resources.len() {
+            return Ok(None);
+        }
+
+        // The other instances of a scheduled job now find the lock busy, and leave the job to this
+        // call. A shutdown must therefore let it finish.
+        if !self.options.hold.min_hold.is_zero() {
+            for held in &self.held {
+                held.entry.update(|request, _| request.become_winner());
+            }
+        }
+
         let Some(token) = self.common_token().await? else {
             return Ok(None);
         };
@@ -415,11 +427,8 @@ impl Acquisition {
     /// below this guard's (R9). Free locks usually have equal tokens, and need no round trip for
     /// this.
     ///
-    /// Returns `None` if a lease is missing or lost.
+    /// Returns `None` if a lease is lost.
     async fn common_token(&mut self) -> Result<Option<u64>, Error> {
-        if self.held.len() < self.resources.len() {
-            return Ok(None);
-        }
         let Some(highest) = self.held.iter().map(|held| held.token).max() else {
             return Ok(None);
         };

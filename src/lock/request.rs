@@ -140,7 +140,8 @@ impl LockRequest {
     ///
     /// Defaults to zero. Use it for a job that every instance tries at each tick, so that one
     /// with a late clock does not run it again. It must exceed the clocks' difference plus
-    /// [`wait_for_servers`](Self::wait_for_servers), and be no longer than `max_hold`.
+    /// [`wait_for_servers`](Self::wait_for_servers), and be no longer than `max_hold`. The job
+    /// then runs at most once per tick: if the winner dies, no other instance takes over.
     ///
     /// The guard is returned only when a majority of the nodes and their replicas have the hold
     /// ([S10](crate::docs::guarantees#safety)). That takes one more round trip, or about six with

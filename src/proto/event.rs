@@ -46,6 +46,8 @@ pub(crate) enum EventKind {
         margin: Duration,
         ttl: Duration,
     },
+    /// A shutdown has ended a request that had the lock, and was still storing its `min_hold`.
+    HoldNotStored,
     /// The lock's key has a value that this crate did not write.
     Foreign,
     /// The request gave its votes back so that the earliest waiter can collect them.

@@ -97,6 +97,7 @@ pub(crate) fn emit<'a>(
         EventKind::Renewed { token, margin, ttl } => reporter.renewed(token, margin, ttl),
         EventKind::Foreign => reporter.foreign(),
         EventKind::Split => reporter.split(),
+        EventKind::HoldNotStored => reporter.hold_not_stored(),
         EventKind::Unpolled { granted } => reporter.unpolled(granted),
         EventKind::InGrace { nodes } => reporter.in_grace(&nodes, name_of),
         EventKind::CutOff {
@@ -233,6 +234,12 @@ impl Reporter<'_> {
     fn split(&self) {
         self.meter.count(meter::SPLIT_VOTES, 1, None);
         log!(debug, self, "votes are split, giving mine back");
+    }
+
+    fn hold_not_stored(&self) {
+        let help = "other instances may have found the lock busy, so a scheduled job may not run \
+                    at this tick: give shutdown a longer limit";
+        log!(warn, self, help, "shut down before the min_hold was stored");
     }
 
     /// Reports a waiter whose turn was passed on, because its future was not polled for `granted`.

@@ -2,11 +2,14 @@
 
 use futures::future::join_all;
 use redlock_fifo::{
-    FifoRedlock, LockRequest,
+    Error, ErrorKind, FifoRedlock, LockRequest,
     testing::{MemoryDeployment, Topology},
 };
-use test_support::Attempt;
-use tokio::time::{Instant, sleep, timeout};
+use test_support::{Attempt, events::Listener};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
+};
 
 use crate::rig::{TTL, assert_invalid, client, millis, secs};
 
@@ -265,4 +268,65 @@ async fn c5_a_ticket_that_loses_a_name_between_two_polls_does_not_wait_for_itsel
             "after {polled_for:?}: {outcome:?}"
         );
     }
+}
+
+/// Starts an attempt at a tick, which wins and then has to wait because the replicas have stopped.
+async fn win_while_replicas_stop(
+    cluster: &MemoryDeployment,
+    request: LockRequest,
+) -> JoinHandle<Result<(), Error>> {
+    // The replicas come right after the primaries.
+    let shards = cluster.primaries().len();
+    for replica in shards..2 * shards {
+        cluster.server(replica).stop();
+    }
+    sleep(secs(1)).await;
+
+    let attempt = request.min_hold(secs(120)).try_acquire();
+    let winner = tokio::spawn(async { attempt.await?.run(|_| sleep(secs(1))).await });
+    sleep(secs(2)).await;
+    assert!(!winner.is_finished());
+    winner
+}
+
+#[tokio::test(start_paused = true)]
+async fn s10_a_shutdown_lets_the_winner_of_a_tick_run_its_job() {
+    let requests: [fn(&FifoRedlock) -> LockRequest; 3] = [
+        |redlock| redlock.lock("job", TTL),
+        |redlock| redlock.semaphore("job", 1).acquire(TTL),
+        |redlock| redlock.lock_all(["job", "other"], TTL),
+    ];
+    for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
+        for request in requests {
+            let cluster = MemoryDeployment::replicated(topology);
+            let (redlock, loser) = tokio::join!(client(&cluster), client(&cluster));
+            let winner = win_while_replicas_stop(&cluster, request(&redlock)).await;
+
+            redlock.shutdown(secs(25)).await.unwrap();
+            assert_eq!(winner.await.unwrap(), Ok(()), "{topology:?}");
+            assert!(request(&loser).try_acquire().await.is_taken());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn s10_a_winner_that_is_too_slow_for_the_shutdown_is_released_and_logged() {
+    let (listener, _listening) = Listener::listen();
+    let cluster = MemoryDeployment::replicated(Topology::Sentinel);
+    let (redlock, other) = tokio::join!(client(&cluster), client(&cluster));
+    let winner = win_while_replicas_stop(&cluster, redlock.lock("job", TTL)).await;
+
+    redlock.shutdown(secs(3)).await.unwrap();
+    assert!(winner.is_finished());
+    assert_eq!(
+        *winner.await.unwrap().unwrap_err().kind(),
+        ErrorKind::ShutDown
+    );
+    assert_eq!(
+        listener
+            .only("shut down before the min_hold was stored")
+            .get("lock"),
+        "job"
+    );
+    assert!(other.try_lock("job", TTL).await.is_ok());
 }

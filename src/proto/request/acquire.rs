@@ -6,8 +6,8 @@
 //! so its new votes do not count yet. A *try* is a request that ends if the lock is taken.
 
 use super::{
-    Aside, CallFailure, Cx, End, Hold, LeaseState, Limit, Phase, Polled, Request, Step, Tally,
-    Verdict,
+    Aside, CallFailure, Cx, End, Hold, Keeper, LeaseState, Limit, Phase, Polled, Request, Step,
+    Tally, Verdict,
 };
 use crate::{
     error::ErrorKind,
@@ -230,7 +230,7 @@ impl Request {
             since: cx.now,
             ttl: self.ttl,
             auto_extend: true,
-            has_guard: false,
+            keeper: Keeper::Call,
             keep_until: cx.now.plus(self.ttl),
             max_hold_end: None,
             doubted_round: None,

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{CallFailure, Cx, Hold, LeaseState, Polled, Request, Step, Tally, Verdict};
+use super::{CallFailure, Cx, Hold, Keeper, LeaseState, Polled, Request, Step, Tally, Verdict};
 use crate::{
     error::{Cause, ErrorKind, LeaseLost},
     proto::{
@@ -43,7 +43,7 @@ impl Request {
             return false;
         };
 
-        lease.has_guard = true;
+        lease.keeper = Keeper::Guard;
         lease.auto_extend = hold.auto_extend;
         lease.max_hold_end = hold.max_hold.map(|max_hold| now.plus(max_hold));
 
@@ -65,6 +65,13 @@ impl Request {
             lease.keep_for(ttl, now);
         }
         self.ask_all()
+    }
+
+    /// Notes that the call has all its names, and only has to store its `min_hold`.
+    pub(crate) fn become_winner(&mut self) {
+        if let Some(lease) = self.lease_mut() {
+            lease.keeper = Keeper::Winner;
+        }
     }
 
     /// Makes the votes last for `min_hold`, but unlike [`hold`](Self::hold) lets a release remove

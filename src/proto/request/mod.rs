@@ -190,8 +190,7 @@ struct LeaseState {
     /// The ttl that renewals request. The lease period derives from it.
     ttl: Duration,
     auto_extend: bool,
-    /// Whether a guard has the lease. If not, its call is still waiting for other names (R12).
-    has_guard: bool,
+    keeper: Keeper,
     /// Until when the nodes must keep the lease if it is not renewed again.
     keep_until: Time,
     /// When `max_hold` ends the lease.
@@ -200,6 +199,16 @@ struct LeaseState {
     doubted_round: Option<u32>,
     /// The end of the validity after the last renewal that was reported as an event.
     renewed_until: Time,
+}
+
+/// Who has a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Keeper {
+    /// A call that has no guard yet, for example because it waits for other names (R12).
+    Call,
+    /// A call that has all its names, and only has to store its `min_hold` (R15).
+    Winner,
+    Guard,
 }
 
 /// What a caller finds when it polls.
@@ -314,7 +323,14 @@ impl Request {
     }
 
     pub(crate) fn has_guard(&self) -> bool {
-        self.lease().is_some_and(|lease| lease.has_guard)
+        self.lease()
+            .is_some_and(|lease| lease.keeper == Keeper::Guard)
+    }
+
+    /// Whether the request's call has all its names, and only has to store its `min_hold`.
+    pub(crate) fn is_winner(&self) -> bool {
+        self.lease()
+            .is_some_and(|lease| lease.keeper == Keeper::Winner)
     }
 
     /// Whether the request's turn has come, and its caller has yet to take the lock.

@@ -80,6 +80,9 @@ impl Request {
 
     /// Ends the request, unless a guard has its lease.
     pub(crate) fn withdraw(&mut self, end: End, cx: Cx<'_>) {
+        if self.is_winner() && end == End::ShutDown {
+            self.events.push(EventKind::HoldNotStored);
+        }
         if !self.has_guard() {
             self.end(end, cx);
         }
