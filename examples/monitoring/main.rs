@@ -66,7 +66,9 @@ fn keep_busy(
         tokio::spawn(async move {
             loop {
                 let request = request(&redlock).wait_timeout(Duration::from_secs(5));
-                if let Err(error) = request.run(|_| sleep(Duration::from_millis(work_ms))).await {
+                if let Err(error) = request.run(|_| sleep(Duration::from_millis(work_ms))).await
+                    && !error.is_busy()
+                {
                     eprintln!("{error}");
                     sleep(Duration::from_secs(1)).await;
                 }

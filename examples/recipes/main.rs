@@ -38,16 +38,20 @@ async fn main() -> Result<()> {
     };
 
     let wanted = env::args().nth(1).unwrap_or_default();
-    if wanted == "all" {
-        for recipe in RECIPES {
-            println!("-- {recipe}");
-            demo(recipe, &redlock).await?;
-        }
-    } else {
-        demo(&wanted, &redlock).await?;
-    }
+    let outcome = run(&wanted, &redlock).await;
 
     redlock.shutdown(Duration::from_secs(10)).await?;
+    outcome
+}
+
+async fn run(wanted: &str, redlock: &FifoRedlock) -> Result<()> {
+    if wanted != "all" {
+        return demo(wanted, redlock).await;
+    }
+    for recipe in RECIPES {
+        println!("-- {recipe}");
+        demo(recipe, redlock).await?;
+    }
     Ok(())
 }
 

@@ -25,23 +25,29 @@ struct App {
 async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
     let name = format!("invoice:{id}");
     let request = app.redlock.lock(name, Duration::from_secs(10));
-    let guard = tokio::select! {
+    let outcome = tokio::select! {
         outcome = request => outcome,
         // Dropping the request gives up its place in the queue.
         () = app.stopping.cancelled() => return StatusCode::SERVICE_UNAVAILABLE,
     };
-    let Ok(guard) = guard else {
-        return StatusCode::SERVICE_UNAVAILABLE; // The invoice is busy, or Redis is down.
+    let guard = match outcome {
+        Ok(guard) => guard,
+        Err(error) if error.is_busy() => return StatusCode::CONFLICT,
+        Err(_redis_is_down) => return StatusCode::SERVICE_UNAVAILABLE,
     };
 
-    // The task finishes the payment even if the caller hangs up.
-    // `run` stops the payment if the lock is lost.
-    let payment = tokio::spawn(guard.run(move |_lease| charge(id)));
-    match payment.await.expect("the payment has panicked") {
-        Ok(Ok(())) => StatusCode::OK,
-        Ok(Err(_declined)) => StatusCode::PAYMENT_REQUIRED,
-        Err(_lock_lost) => StatusCode::INTERNAL_SERVER_ERROR, // The payment may be half done.
-    }
+    // The task goes on if the caller hangs up. `run` stops the payment if the lock is lost.
+    let payment = tokio::spawn(async move {
+        match guard.run(|_lease| charge(id)).await {
+            Ok(Ok(())) => StatusCode::OK,
+            Ok(Err(_declined)) => StatusCode::PAYMENT_REQUIRED,
+            Err(lost) => {
+                eprintln!("invoice {id} may be half paid: {lost}");
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+        }
+    });
+    payment.await.expect("the payment has panicked")
 }
 
 /// A payment waits for the bank, and is counted then.

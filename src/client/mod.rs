@@ -28,20 +28,23 @@ use crate::{
 ///
 /// ```no_run
 /// use redlock_fifo::FifoRedlock;
-/// use std::time::Duration;
+/// use std::{error::Error, time::Duration};
 ///
-/// # #[tokio::main]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let redlock = FifoRedlock::connect("redis://127.0.0.1").await?;
+/// #[tokio::main]
+/// async fn main() -> Result<(), Box<dyn Error>> {
+///     let redlock = FifoRedlock::connect("redis://127.0.0.1").await?;
+///     let outcome = send_invoice(&redlock).await;
 ///
-/// let guard = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
-/// println!("No other process has invoice 42 now.");
-/// drop(guard);
+///     // Shut down even if the work has failed. This waits until Redis has confirmed the release.
+///     redlock.shutdown(Duration::from_secs(25)).await?;
+///     outcome
+/// }
 ///
-/// // Waits until Redis has confirmed the release.
-/// redlock.shutdown(Duration::from_secs(25)).await?;
-/// # Ok(())
-/// # }
+/// async fn send_invoice(redlock: &FifoRedlock) -> Result<(), Box<dyn Error>> {
+///     let _guard = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
+///     println!("No other process has invoice 42 now.");
+///     Ok(())
+/// }
 /// ```
 ///
 /// Connect once per process, and clone the client for each task that needs it. Clones are cheap.

@@ -41,17 +41,19 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
 
     let settings = Settings::from_env()?;
+    let store = Store::open(&settings.database)?;
+    let stop_signal = stop_signal()?;
+    let listener = TcpListener::bind(&settings.listen).await?;
+    let address = listener.local_addr()?;
+
+    // From here on, every path must reach `shutdown`.
     let app = App {
         // This does not wait for Redis, so the service also starts during an outage.
         redlock: settings::lock_builder()?.connect_lazy()?,
-        store: Store::open(&settings.database)?,
+        store,
         settings: Arc::new(settings),
         stopping: CancellationToken::new(),
     };
-    let stop_signal = stop_signal()?;
-
-    let listener = TcpListener::bind(&app.settings.listen).await?;
-    let address = listener.local_addr()?;
     println!("Listening on {address}. Try a payment; those above 10000 cents are declined:");
     println!("  curl -i -X POST http://{address}/accounts/1/top-up/500");
 
@@ -69,7 +71,8 @@ async fn main() -> anyhow::Result<()> {
     // First finish the requests in flight. `shutdown` would fail those that still wait for a lock.
     app.stopping.cancel();
     match timeout_at(deadline - limit / 3, server).await {
-        Ok(outcome) => outcome??,
+        Ok(Ok(Ok(()))) => {}
+        Ok(failure) => warn!(?failure, "the HTTP server has failed"),
         Err(_) => warn!("some requests are still in flight"),
     }
 

@@ -38,6 +38,7 @@ async fn top_up(
     let guard = tokio::select! {
         outcome = request.wait_timeout(LONGEST_WAIT) => match outcome {
             Ok(guard) => guard,
+            Err(error) if error.is_busy() => return Err(Failure::Busy),
             Err(error) => {
                 warn!(%error, "no lock");
                 return Err(Failure::NotStarted);
@@ -46,14 +47,20 @@ async fn top_up(
         () = no_time_left(&app) => return Err(Failure::NotStarted),
     };
 
-    // A payment must not stop halfway if the caller hangs up, so it gets a task of its own.
-    let work = guard.run(move |lease| pay(app.store, lease, account, cents));
-    let finished = tokio::spawn(work).await;
-    let finished = finished.map_err(|panic| unfinished(account, cents, panic))?;
+    // A payment must not stop halfway if the caller hangs up, so it gets a task of its own. That task
+    // also logs an unfinished payment, because this handler may be gone by then.
+    let payment = tokio::spawn(async move {
+        let work = guard.run(move |lease| pay(app.store, lease, account, cents));
 
-    // The outer result says whether the lease lasted, and the inner one is the work's own.
-    let paid = finished.map_err(|lost| unfinished(account, cents, lost))?;
-    let balance = paid?;
+        // The inner task catches a panic.
+        match tokio::spawn(work).await {
+            Ok(Ok(paid)) => paid,
+            Ok(Err(lost)) => Err(unfinished(account, cents, lost)),
+            Err(panic) => Err(unfinished(account, cents, panic)),
+        }
+    });
+
+    let balance = payment.await.unwrap_or(Err(Failure::Unfinished))?;
     Ok(format!("{balance}\n"))
 }
 
@@ -91,6 +98,7 @@ async fn charge_card(cents: u32) -> Result<(), Failure> {
 /// Why a top-up has failed, as far as its caller needs to know. The details name your servers, so
 /// they go only to the log.
 enum Failure {
+    Busy,
     NotStarted,
     Declined,
     Unfinished,
@@ -105,6 +113,7 @@ fn unfinished(account: u32, cents: u32, error: impl std::fmt::Display) -> Failur
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let response = match self {
+            Self::Busy => (StatusCode::CONFLICT, "the account is busy; try again\n"),
             Self::NotStarted => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 "nothing was done; try again\n",
