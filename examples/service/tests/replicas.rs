@@ -134,7 +134,7 @@ async fn keep_paying(callers: Arc<Mutex<Callers>>, replica: usize, request: &str
             (ACCEPTED, Some(200)) => callers.lock().unwrap().paid += 1,
             (ACCEPTED, Some(500)) => callers.lock().unwrap().unknown += 1,
             (DECLINED, Some(402)) => callers.lock().unwrap().declined += 1,
-            (_, None | Some(500 | 503)) => sleep(Duration::from_millis(20)).await,
+            (_, None | Some(409 | 500 | 503)) => sleep(Duration::from_millis(20)).await,
             (_, Some(status)) => panic!("`{request}` got the status {status}"),
         }
     }
