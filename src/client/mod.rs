@@ -270,7 +270,7 @@ impl FifoRedlock {
     /// code that merely holds a guard.
     ///
     /// A request that has won its lock, and is storing its [`min_hold`](LockRequest::min_hold), still
-    /// gets its guard if you keep polling it. If that takes until about 2 s before `limit`, the
+    /// gets its guard if you keep polling it. If that takes until shortly before `limit`, the
     /// request fails, and the client releases the lock and logs a warning.
     ///
     /// Returns once all guards are gone and a quorum of the nodes has confirmed each release.

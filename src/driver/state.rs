@@ -49,7 +49,7 @@ const CROWD: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Admits {
     All,
-    /// As at the next stage, but a call that only has to store its `min_hold` may also finish.
+    /// Nested requests, and calls that are storing their `min_hold`.
     Winners,
     /// Only requests from work that runs under a lease, because that work has to finish.
     Nested,

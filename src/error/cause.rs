@@ -83,7 +83,8 @@ impl Cause {
         matches!(self, Self::Refused { code, .. } if code == "READONLY" || code == "MOVED")
     }
 
-    /// Whether the command has certainly not run. Only the script itself can tell.
+    /// Whether the command has certainly not run. Only the script itself can tell, and its `ERR`
+/// may come from a command that has failed halfway.
     pub(crate) fn has_not_run(&self) -> bool {
         match self {
             Self::Refused { code, is_echoed } => *is_echoed && code != "ERR",

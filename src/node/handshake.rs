@@ -224,8 +224,8 @@ async fn introduce(connection: &Connection, context: &Context) -> Result<Introdu
     })
 }
 
-/// Whether the hash of the first preloaded script has come back at another index than its command
-/// had. That hash serves as an echo for all the replies before it (S11).
+/// Whether the first script's hash is at the wrong index, which shows that an earlier reply was
+/// added or dropped (S11).
 fn are_shifted(replies: &[RedisResult<Value>], first_load: usize) -> bool {
     let hash = Script::PRELOADED[0].hash();
     let is_hash =

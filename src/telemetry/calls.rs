@@ -90,8 +90,8 @@ impl CallSpan {
             ErrorKind::NoQuorum { .. } => "no_quorum",
             ErrorKind::ShutDown => "shut_down",
             ErrorKind::Stopped => "stopped",
-            // A try that finds its lock taken has got its answer. An invalid argument is the caller's
-            // own fault, and no call for a lock has the other kinds.
+            // `Taken` is a normal outcome of a try. An invalid argument is the caller's own fault,
+// and no call for a lock has the other kinds.
             _ => return,
         };
         Meter::of(self.kind).count(meter::REFUSALS, 1, Some(("reason", reason)));

@@ -3,7 +3,7 @@
 //! `docs/operating.md` lists the metrics and the events above DEBUG, and tests compare it with
 //! what is emitted. Those are stable: people filter and alert by them. Nothing above DEBUG is
 //! emitted while all is well, and each warning says what to do in its `help` field. Callers pass
-//! raw values, so nothing is formatted or allocated without a subscriber.
+//! raw values, so nothing is formatted or allocated without a subscriber or a logger.
 
 mod calls;
 mod limits;

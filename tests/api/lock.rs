@@ -324,7 +324,7 @@ async fn l1_every_call_ends_even_if_its_grant_cannot_be_completed() {
             let client = client.expect("memory nodes");
             let most = secs(60);
             let calls = async {
-                let _ = client.try_lock("r", ttl).await.decided();
+                let _ = client.try_lock("r", ttl).await;
                 let _ = client.lock("r", ttl).enqueue().await;
                 let _ = client.lock("r", ttl).await;
             };
@@ -421,7 +421,7 @@ async fn unrelated_names_do_not_block_each_other() {
 
     for suffix in ["queue", "waiters", "seq"] {
         let derived = format!("{{a}}:redlock-fifo:{suffix}");
-        let refused = client.try_lock(derived, TTL).await.decided();
+        let refused = client.try_lock(derived, TTL).await;
         assert!(
             matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))),
             "{refused:?}"
@@ -444,7 +444,7 @@ async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
         .await
         .unwrap();
     cluster.server(49).stop();
-    let refused = client.try_lock("r", TTL).await.decided();
+    let refused = client.try_lock("r", TTL).await;
     assert!(
         matches!(refused.kind(), Err(ErrorKind::NoQuorum { needed: 51, .. })),
         "{refused:?}"

@@ -25,7 +25,7 @@ async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     // One node restarts and another stops. Only two nodes reply, and one of them has lost its vote.
     cluster.server(0).restart();
     cluster.server(1).stop();
-    let refused = two.try_lock("r", ttl).await.decided();
+    let refused = two.try_lock("r", ttl).await;
     let is_unknown = matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. }));
     assert!(is_unknown || matches!(refused, Ok(None)), "{refused:?}");
 

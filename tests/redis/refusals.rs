@@ -249,7 +249,7 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         cause.befall_all(&servers).await;
         let since = now();
 
-        let tried = clients[1].try_lock("other", TTL).await.decided();
+        let tried = clients[1].try_lock("other", TTL).await;
         assert!(cause.is_why(&tried), "L1: {tried:?}");
         let extended = guard.extend(TTL).await;
         assert!(cause.is_why(&extended), "L6: {extended:?}");

@@ -1,7 +1,8 @@
 //! The calls of one request to one node: the last command, its fate, and when the next may follow.
 //!
 //! At most one call is open at a time, and no command is sent while an earlier one may still run.
-//! The node therefore runs a request's commands in order, or not at all (R1).
+//! The node therefore runs a request's commands in order, or not at all (R1). R17 says when one runs
+//! twice.
 
 use std::time::Duration;
 
@@ -53,13 +54,13 @@ pub(crate) struct Sent {
 /// The fate of the last command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum State {
-    /// The node has replied, or nothing was sent yet.
+    /// The script has replied, or nothing was sent yet.
     #[default]
     Closed,
     Open,
     /// The call is open, and a push has already reported a vote.
     Pushed,
-    /// The call got no reply, so the command may run until its deadline.
+    /// No result came from the script, so the command may run until its deadline.
     Lost,
 }
 

@@ -297,7 +297,7 @@ impl Vote {
             vote_until: None,
         });
 
-        // If the node refuses the command, the request owes no more than it did before.
+        // If the script refuses the command, the request owes no more than it did before.
         self.remains_until_if_refused = self.remains_until;
         self.remains_until = self.remains_until.max(remains_until);
         self.call.send(sent);
