@@ -47,20 +47,14 @@ async fn top_up(
         () = no_time_left(&app) => return Err(Failure::NotStarted),
     };
 
-    // A payment must not stop halfway if the caller hangs up, so it gets a task of its own. That task
-    // also logs an unfinished payment, because this handler may be gone by then.
-    let payment = tokio::spawn(async move {
-        let work = guard.run(move |lease| pay(app.store, lease, account, cents));
+    // A payment must not stop halfway if the caller hangs up, so it gets a task of its own.
+    let work = guard.run(move |lease| pay(app.store, lease, account, cents));
+    let finished = tokio::spawn(work).await;
+    let finished = finished.map_err(|_panic| Failure::Unfinished)?;
 
-        // The inner task catches a panic.
-        match tokio::spawn(work).await {
-            Ok(Ok(paid)) => paid,
-            Ok(Err(lost)) => Err(unfinished(account, cents, lost)),
-            Err(panic) => Err(unfinished(account, cents, panic)),
-        }
-    });
-
-    let balance = payment.await.unwrap_or(Err(Failure::Unfinished))?;
+    // The outer result says whether the lease lasted, and the inner one is the work's own.
+    let paid = finished.map_err(|_lost| Failure::Unfinished)?;
+    let balance = paid?;
     Ok(format!("{balance}\n"))
 }
 
@@ -78,12 +72,44 @@ async fn pay(store: Store, lease: Lease, account: u32, cents: u32) -> Result<i64
         Failure::NotStarted
     })?;
 
-    charge_card(cents).await?;
+    let payment = OpenPayment { account, cents };
+    if let Err(declined) = charge_card(cents).await {
+        payment.close();
+        return Err(declined);
+    }
 
     let balance = balance + i64::from(cents);
-    let stored = store.set_balance(account, balance, token).await;
-    stored.map_err(|error| unfinished(account, cents, error))?;
+    if let Err(error) = store.set_balance(account, balance, token).await {
+        error!(%error, "the balance could not be written");
+        return Err(Failure::Unfinished);
+    }
+    payment.close();
     Ok(balance)
+}
+
+/// Logs a payment that somebody has to reconcile, unless it is closed first.
+///
+/// The work can be dropped at any await, if the lease is lost or the process stops. The handler
+/// cannot report that, because it is gone if the caller has hung up.
+struct OpenPayment {
+    account: u32,
+    cents: u32,
+}
+
+impl OpenPayment {
+    fn close(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for OpenPayment {
+    fn drop(&mut self) {
+        let Self { account, cents } = *self;
+        error!(
+            account,
+            cents, "a card may have been charged; check whether it was credited"
+        );
+    }
 }
 
 /// Stands in for a payment provider.
@@ -102,12 +128,6 @@ enum Failure {
     NotStarted,
     Declined,
     Unfinished,
-}
-
-/// Logs a payment that somebody has to reconcile.
-fn unfinished(account: u32, cents: u32, error: impl std::fmt::Display) -> Failure {
-    error!(account, cents, %error, "a card may have been charged without a credit");
-    Failure::Unfinished
 }
 
 impl IntoResponse for Failure {
