@@ -84,7 +84,7 @@ impl Cause {
     }
 
     /// Whether the command has certainly not run. Only the script itself can tell, and its `ERR`
-/// may come from a command that has failed halfway.
+    /// may come from a command that has failed halfway.
     pub(crate) fn has_not_run(&self) -> bool {
         match self {
             Self::Refused { code, is_echoed } => *is_echoed && code != "ERR",

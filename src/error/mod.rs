@@ -334,7 +334,7 @@ fn about(name: Option<&str>) -> String {
 /// The message of [`ErrorKind::Taken`].
 fn taken(is_foreign: bool) -> &'static str {
     if is_foreign {
-        "the name is a Redis key that another program has set; keep locks apart with key_prefix"
+        "another program has set this key; unless that is a lock too, set key_prefix"
     } else {
         "another request holds it or waits for it"
     }

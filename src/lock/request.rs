@@ -105,7 +105,7 @@ impl LockRequest {
     /// Waits for at most `limit` in total, even if the queue is moving. The round trips to the
     /// nodes count, and so does a restart grace. A limit below one round trip therefore fails even
     /// on a free lock. Zero is different: it means one attempt, as in
-/// [`try_acquire`](Self::try_acquire), except that a busy lock gives `TimedOut`.
+    /// [`try_acquire`](Self::try_acquire), except that a busy lock gives `TimedOut`.
     ///
     /// Defaults to the builder's `wait_timeout`, if that is set. Otherwise the builder's
     /// `fifo_retry_count` decides: the request gives up after 12 s without moving forward, as in

@@ -225,7 +225,7 @@ impl Session {
 
         let learn_clock = |millis| self.learn_clock(millis, sent, received);
         let answers = invocation.answers(reply, learn_clock);
-let answers = answers.inspect_err(|failure| self.on_failure(failure))?;
+        let answers = answers.inspect_err(|failure| self.on_failure(failure))?;
 
         // The failure of a single command can end the session too, as `READONLY` after a failover.
         for failure in answers.iter().filter_map(codec::failure) {

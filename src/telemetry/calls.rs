@@ -91,7 +91,7 @@ impl CallSpan {
             ErrorKind::ShutDown => "shut_down",
             ErrorKind::Stopped => "stopped",
             // `Taken` is a normal outcome of a try. An invalid argument is the caller's own fault,
-// and no call for a lock has the other kinds.
+            // and no call for a lock has the other kinds.
             _ => return,
         };
         Meter::of(self.kind).count(meter::REFUSALS, 1, Some(("reason", reason)));
