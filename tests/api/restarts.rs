@@ -27,7 +27,7 @@ async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     cluster.server(1).stop();
     let refused = two.try_lock("r", ttl).await;
     let is_unknown = matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. }));
-    assert!(is_unknown || matches!(refused, Ok(None)), "{refused:?}");
+    assert!(is_unknown || refused.is_taken(), "{refused:?}");
 
     let mut next = task::spawn(two.lock("r", ttl).wait_forever());
     while guard.is_held() {

@@ -5,8 +5,7 @@ use std::{fmt::Debug, time::Duration};
 use futures::future::join_all;
 use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, Ticket};
 use test_support::{
-    Attempt, Server, TIMEOUT, builder, calls, causes, events::Listener, left, now, servers, until,
-    waiting,
+    Server, TIMEOUT, builder, calls, causes, events::Listener, left, now, servers, until, waiting,
 };
 use tokio::time::{sleep, timeout};
 

@@ -96,10 +96,6 @@ impl Call {
         matches!(self.state, State::Open | State::Pushed)
     }
 
-    pub(super) fn is_closed(&self) -> bool {
-        self.state == State::Closed
-    }
-
     pub(crate) fn replied_round(&self) -> u32 {
         self.replied_round
     }

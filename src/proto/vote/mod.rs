@@ -415,8 +415,8 @@ impl Vote {
         };
 
         // Some error replies make the client send a command again, although it may have run (S11).
-        // The second `give back` would remove the vote that this push announces.
-        if last.op == Op::GiveBack && !self.call.is_closed() {
+        // The second `give back` may have removed the vote that this push announces.
+        if last.op == Op::GiveBack {
             self.call.prompt();
             return;
         }
@@ -506,5 +506,55 @@ impl Vote {
 
         let removed_until = self.remains_until.take();
         self.remains_until_unless_released = self.remains_until_unless_released.max(removed_until);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::time::ServerTime;
+
+    /// Whether a push counts that is handled after the reply "waiting" to its command `op`.
+    fn counts_late_push(op: Op) -> bool {
+        let now = Time::ORIGIN;
+        let ttl = Duration::from_secs(10);
+        let expiry = ServerTime::from_millis(5001);
+        let timing = Timing::default();
+        let sent = Sent {
+            op,
+            at: now,
+            runs_until: now,
+            round: 0,
+            ttl,
+            waiter_ttl: ttl,
+            expiry,
+            session_id: 1,
+            grace_end: now,
+            is_to_successor: false,
+            can_renew: true,
+        };
+        let waiting = Reply::Waiting {
+            ticket: 7,
+            ahead: Some(0),
+            blocked_for: ttl,
+            in_front: None,
+        };
+        let push = Push {
+            request: uuid::Uuid::nil(),
+            expiry: Some(expiry),
+            counter: 8,
+        };
+
+        let mut vote = Vote::default();
+        vote.send(sent, None);
+        vote.on_reply(&waiting, now, &timing);
+        vote.on_push(push, sent.session_id, ttl, now, &timing);
+        vote.is_valid(now)
+    }
+
+    #[test]
+    fn s11_a_push_grants_nothing_after_a_give_back_that_may_have_run_twice() {
+        assert!(counts_late_push(Op::Enqueue));
+        assert!(!counts_late_push(Op::GiveBack));
     }
 }
