@@ -81,6 +81,11 @@ pub(super) async fn handshake(
         error::required(load, "script|load")?;
     }
 
+    let has_record = match introduction.record_exists {
+        Ok(count) => codec::number(&count).ok_or(Cause::Garbled)? > 0,
+        Err(_) => false,
+    };
+
     // Only this process of the server gets these copies of the scripts. If a proxy switches to
     // another server, the next call therefore fails instead of running there unnoticed.
     let incarnation = incarnation(&identity, millis, sent, received);
@@ -107,7 +112,7 @@ pub(super) async fn handshake(
         batch,
         term,
         replication: identity.replication,
-        has_record: introduction.record_exists == Ok(Value::Int(1)),
+        has_record,
         eviction: Eviction::of(introduction.memory),
         listens: abilities.listens,
         is_watched: abilities.is_watched,
@@ -115,9 +120,9 @@ pub(super) async fn handshake(
     })
 }
 
-/// Asks a primary who it is, over a connection that the crate opened. This is far cheaper than a
+/// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a
 /// handshake.
-pub(super) async fn identify(connection: &Connection) -> Result<Identity, Cause> {
+pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, Cause> {
     let commands = vec![info::command("server"), info::command("replication")];
     let replies = round_trip(connection, commands).await?;
     let [server, replication] = replies.try_into().map_err(|_| error::not_redis())?;
@@ -126,7 +131,7 @@ pub(super) async fn identify(connection: &Connection) -> Result<Identity, Cause>
     if identity.is_replica {
         return Err(Cause::Replica);
     }
-    Ok(identity)
+    Ok(identity.run_id)
 }
 
 /// Sends `commands` together to a server that may not be Redis at all.
@@ -371,6 +376,7 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause
 
     // A user who may not access the probe's keys may still access the real lock keys.
     if error.code() == Some("NOPERM") && !error::is_forbidden(&error) {
+        send_test_push(connection, context).await?;
         return Ok(true);
     }
     // The first round trip has shown that this is Redis, so the reply was only misplaced.
@@ -384,6 +390,18 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause
         ));
     }
     Err(error::missing(&error, "evalsha"))
+}
+
+/// Publishes the long message of `handshake.lua`, for a user who cannot run that script. Fails if
+/// the message shifts the replies.
+async fn send_test_push(connection: &Connection, context: &Context) -> Result<(), Cause> {
+    let mut publish = cmd("PUBLISH");
+    publish.arg(&*context.channel).arg("-".repeat(1024));
+
+    match connection.request(&publish).await {
+        Ok(Value::Int(_)) | Err(_) => Ok(()),
+        Ok(_) => Err(Cause::Garbled),
+    }
 }
 
 /// Parses the reply of `handshake.lua`: whether scripts can publish to the client, or else the

@@ -342,9 +342,8 @@ async fn fetch_run_id(endpoint: &Endpoint, context: &Context) -> Result<Option<S
     let connection = endpoint.open_resolved(context).await?;
 
     let limit = endpoint.connect_timeout(context);
-    let outcome = timeout(limit, handshake::identify(&connection)).await;
-    let identity = outcome.unwrap_or(Err(Cause::TimedOut))?;
-    Ok(identity.run_id)
+    let outcome = timeout(limit, handshake::run_id(&connection)).await;
+    outcome.unwrap_or(Err(Cause::TimedOut))
 }
 
 /// Tries to use a `replica` of `primary`, within the time limit of a connection attempt.

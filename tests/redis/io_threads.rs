@@ -62,9 +62,19 @@ async fn gets_x_behind_handoffs(server: &Server, round: u32) -> bool {
 
 #[tokio::test]
 async fn l1_the_tasks_of_one_client_share_a_lock_over_one_session() {
-    let (listener, _listening) = Listener::listen();
+    assert_shared_over_one_session(&threaded_server()).await;
+}
+
+#[tokio::test]
+async fn l1_tasks_also_share_a_lock_if_the_user_may_access_no_other_key() {
     let server = threaded_server();
-    let redlock = pod(&server).await;
+    server.run("ACL SETUSER default resetkeys ~r ~{r}* ~:redlock-fifo:*");
+    assert_shared_over_one_session(&server).await;
+}
+
+async fn assert_shared_over_one_session(server: &Server) {
+    let (listener, _listening) = Listener::listen();
+    let redlock = pod(server).await;
 
     let turn = |_| {
         redlock

@@ -82,16 +82,12 @@ async fn leads_to(
     session: &Session,
     context: &Context,
 ) -> Result<bool, Cause> {
-    let identity = handshake::identify(connection).await?;
-    let is_another = match (&identity.run_id, &session.found.run_id) {
+    let run_id = handshake::run_id(connection).await?;
+    let is_another = match (&run_id, &session.found.run_id) {
         (Some(found), Some(own)) => found != own,
         _ => false,
     };
     if !is_another {
-        // Without the section on replication, nothing shows that the server is still a primary.
-        if session.found.replication.is_some() && identity.replication.is_none() {
-            return Err(Cause::Garbled);
-        }
         return Ok(true);
     }
 

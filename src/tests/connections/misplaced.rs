@@ -92,6 +92,22 @@ async fn s11_a_heartbeat_of_the_wrong_shape_ends_the_session() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn s11_another_text_does_not_pass_for_a_hidden_replication() {
+    let cluster = MemoryDeployment::replicated(Topology::Address);
+    let mut stray = Some(bulk("redis_version:7.0.0"));
+    tap(&cluster, move |_, exchange, reply| {
+        if exchange.words == ["INFO", "replication"]
+            && let Some(stray) = stray.take()
+        {
+            *reply = Ok(stray);
+        }
+    });
+
+    let client = connect(&cluster).await;
+    assert!(client.client.table.nodes[0].term().is_some());
+}
+
 /// The first sixty replies cover a look-up, the handshake, the joining of a term, and a lock.
 #[tokio::test(start_paused = true)]
 async fn s11_a_new_client_gets_over_any_one_misplaced_reply() {
