@@ -164,6 +164,17 @@ impl Session {
         }
     }
 
+    /// Like [`invoke`](Self::invoke), but never sends the call again. A `NOSCRIPT` may be another
+    /// call's, so a refusal of the second attempt would not show that the script has not run (R17).
+    pub(super) async fn invoke_once(&self, invocation: &Invocation) -> Result<Value, Cause> {
+        let script = invocation.script;
+        let hash = self
+            .pinned(script)
+            .map_or(script.hash(), PinnedScript::hash);
+        let reply = self.connection.run(invocation, hash).await;
+        reply.map_err(|error| self.on_error(&error))
+    }
+
     /// This server's own copy of `script`, if that script has one.
     fn pinned(&self, script: Script) -> Option<&PinnedScript> {
         match script {

@@ -214,7 +214,7 @@ impl SentinelGroup {
 
         let peers = required_number(&details, "num-other-sentinels")?;
         let voter = Sentinel {
-            id: codec::text(&id?).ok_or(Cause::Garbled)?.to_owned(),
+            id: sentinel_id(&id?)?,
             line,
             known_sentinels: usize::try_from(peers + 1).unwrap_or(usize::MAX),
             down_after: codec::sentinel_field(&details, "down-after-milliseconds"),
@@ -249,4 +249,12 @@ impl SentinelGroup {
 /// A number that every reply to `SENTINEL MASTER` has.
 fn required_number(details: &Value, name: &str) -> Result<u64, Cause> {
     codec::sentinel_field(details, name).ok_or(Cause::Garbled)
+}
+
+/// Parses the reply to `SENTINEL MYID`. A stray text must not pass for one more sentinel.
+fn sentinel_id(reply: &Value) -> Result<String, Cause> {
+    match codec::text(reply) {
+        Some(id) if id.len() == 40 => Ok(id.to_owned()),
+        _ => Err(Cause::Garbled),
+    }
 }

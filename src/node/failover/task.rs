@@ -148,7 +148,7 @@ impl Task<'_> {
     /// script has refused. Otherwise the entry may be gone, and the client must never check in.
     pub(in crate::node) async fn leave(&self, member: Member) -> Option<Member> {
         let call = member.identify(self.invocation("leave"));
-        let reply = self.in_time(self.primary.session.invoke(&call)).await;
+        let reply = self.in_time(self.primary.session.invoke_once(&call)).await;
 
         match reply.and_then(record::parse) {
             // The record belongs to another term, so the script has changed nothing.

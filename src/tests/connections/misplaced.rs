@@ -1,5 +1,7 @@
 //! Servers that add, drop or repeat a reply, so that calls get each other's (S11).
 
+use std::sync::mpsc;
+
 use futures::future::join_all;
 use redis::Value;
 use test_support::{events::Listener, told};
@@ -106,6 +108,41 @@ async fn s11_another_text_does_not_pass_for_a_hidden_replication() {
 
     let client = connect(&cluster).await;
     assert!(client.client.table.nodes[0].term().is_some());
+}
+
+/// If a second `leave` were refused, the client would check in although its entry is gone.
+#[tokio::test(start_paused = true)]
+async fn s11_a_leave_that_may_have_run_is_not_sent_again() {
+    let cluster = MemoryDeployment::replicated(Topology::Address);
+    let client = connect(&cluster).await;
+    let (sender, leaves) = mpsc::channel();
+    misplace(
+        &cluster,
+        Misplacement::Add(Err("NOSCRIPT of another call".to_owned())),
+        move |exchange| {
+            exchange.words.iter().any(|word| word == "leave") && sender.send(()).is_ok()
+        },
+    );
+
+    client.shutdown(secs(25)).await.unwrap();
+    assert_eq!(leaves.try_iter().count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn s11_a_stray_text_is_not_the_id_of_a_sentinel() {
+    let cluster = MemoryDeployment::replicated(Topology::Sentinel);
+    tap(&cluster, |_, exchange, reply| {
+        if exchange.words == ["SENTINEL", "myid"] {
+            *reply = Ok(bulk(exchange.connection));
+        }
+    });
+    assert!(
+        FifoRedlock::builder()
+            .memory(&cluster)
+            .connect()
+            .await
+            .is_err()
+    );
 }
 
 /// The first sixty replies cover a look-up, the handshake, the joining of a term, and a lock.
