@@ -10,7 +10,8 @@ use tokio::time::sleep;
 use super::{
     faults::{
         BACK, COLD, CRASH, DEATH, DELAY, EMPTY, FLUSH, FOREIGN, FORWARD, HUNG, ISLAND, LONG_PAUSE,
-        LOSS, MEDDLED, MISPLACED, OLD, ONE_WAY, PARTITION, PAUSE, PUSHES, RESET, STALE, STARVED,
+        LOSS, MEDDLED, MISPLACED, OLD, ONE_WAY, PARTITION, PAUSE, PUSHES, REFUSAL, RESET, STALE,
+        STARVED,
     },
     history::{Ms, NOBODY, What},
     life::Part,
@@ -121,6 +122,7 @@ enum Harmless {
     Reset,
     Misplacement,
     Hang,
+    Refusal,
     Restart,
     Pause,
     Death,
@@ -148,6 +150,7 @@ const HARMLESS: &[(Harmless, u64)] = &[
     (Harmless::Reset, 2),
     (Harmless::Misplacement, 2),
     (Harmless::Hang, 3),
+    (Harmless::Refusal, 1),
     (Harmless::Restart, 3),
     (Harmless::Pause, 3),
     (Harmless::Death, 1),
@@ -230,6 +233,7 @@ fn inject_harmless(world: &mut World, rng: &mut SeededRng, duration: Ms, sound_f
             }
         }
         Harmless::Hang => hang(world, node, duration, target.describe()),
+        Harmless::Refusal => refuse_writes(world, node, duration),
         Harmless::Restart => restart_if_spared(world, rng, target, sound_from),
         Harmless::Pause => {
             if !world.lives[client].is_paused() {
@@ -474,6 +478,18 @@ pub(super) fn wake(world: &mut World, node: usize) {
     }
 }
 
+/// Makes a server refuse writes for `duration`, as one does that lacks replicas or a disk.
+pub(super) fn refuse_writes(world: &mut World, server: usize, duration: Ms) {
+    world.fault(REFUSAL, format!("server {server}, {duration} ms"));
+    set_refusal(world, server, true);
+    world.after(duration, move |world| set_refusal(world, server, false));
+}
+
+fn set_refusal(world: &mut World, server: usize, refuses: bool) {
+    world.network.state().fleet.servers[server].refuses_writes = refuses;
+    world.review_node(server);
+}
+
 /// Kills a node and restarts it at once with `store`.
 pub(super) fn restart_with(world: &mut World, node: usize, store: Store, description: String) {
     crash(world, node, 0, Memory::Old, description);
@@ -623,6 +639,7 @@ pub(super) fn die(world: &mut World, client: usize, description: String) {
 /// Ends all faults. Dead clients stay dead, and clocks stay as they are.
 pub(super) fn heal(world: &mut World) {
     for node in world.nodes() {
+        set_refusal(world, node, false);
         wake(world, node);
         start(world, node);
         for client in world.client_indices() {

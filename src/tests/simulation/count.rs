@@ -1,11 +1,11 @@
 //! Counts the faults and the protocol branches that occur in a run. A case that never occurs is not
 //! tested, so a count of zero fails.
 
-use std::{cell::RefCell, collections::BTreeMap};
+use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
 
 use crate::proto::message::Reply;
 
-pub(super) type Counts = BTreeMap<&'static str, u64>;
+pub(super) type Counts = BTreeMap<Cow<'static, str>, u64>;
 
 /// The cases that must occur, in addition to the faults.
 pub(super) const EXPECTED: &[&str] = &[
@@ -26,6 +26,17 @@ pub(super) const EXPECTED: &[&str] = &[
     "shared votes side by side",
     "queue full",
     "shutdown amid the work",
+    "F1 judged",
+    "F2 judged",
+    "F3 judged",
+    "F4 judged",
+    "F5 judged",
+    "F7 judged",
+    "C1 judged",
+    "C2 judged",
+    "C3 judged",
+    "C4 judged",
+    "order judged",
 ];
 
 thread_local! {
@@ -33,8 +44,18 @@ thread_local! {
 }
 
 /// Counts one occurrence of `what`.
-pub(super) fn count(what: &'static str) {
-    COUNTS.with_borrow_mut(|counts| *counts.entry(what).or_default() += 1);
+pub(super) fn count(what: impl Into<Cow<'static, str>>) {
+    COUNTS.with_borrow_mut(|counts| *counts.entry(what.into()).or_default() += 1);
+}
+
+/// Counts a case that the validator of `promise` has judged, whether it was kept or broken.
+pub(super) fn judged(promise: &str) {
+    count(format!("{promise} judged"));
+}
+
+/// Counts a case that would break `promise`, but for an exception in the guarantees.
+pub(super) fn excused(promise: &str, exception: &str) {
+    count(format!("{promise} excused: {exception}"));
 }
 
 /// Counts a node's reply to the command `name`.

@@ -9,6 +9,7 @@ use std::{
 use tokio::{task::JoinHandle, time::timeout};
 
 use super::{
+    count::judged,
     history::{History, Ms, NOBODY, What},
     stage::Process,
     work::Cut,
@@ -176,6 +177,7 @@ pub(super) async fn report_residue(sim: &Sim) {
             .collect();
         let has_keys = servers.iter().any(|server| server.is_used(now));
 
+        judged("C1");
         if has_tasks || has_keys || !calls.is_empty() {
             let what = format!("keys, or some of {tasks} tasks, are left");
             world.broken("C1", &calls, what);

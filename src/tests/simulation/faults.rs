@@ -21,6 +21,7 @@ pub(super) const ISLAND: &str = "a client is cut off from all nodes";
 pub(super) const PUSHES: &str = "pushes are lost, late or duplicated";
 pub(super) const MISPLACED: &str = "a reply is added, dropped or repeated";
 pub(super) const HUNG: &str = "a node hangs and resumes";
+pub(super) const REFUSAL: &str = "a node refuses writes for a while";
 pub(super) const CRASH: &str = "a node is down for a while";
 pub(super) const EMPTY: &str = "a node restarts empty";
 pub(super) const STALE: &str = "a node restarts without its last second of writes";
@@ -43,8 +44,8 @@ pub(super) const OTHER_LISTS: &str = "clients' lists of nodes differ by more tha
 
 /// The faults that void no promise.
 pub(super) const HARMLESS: &[&str] = &[
-    DELAY, LOSS, RESET, PARTITION, ONE_WAY, ISLAND, PUSHES, MISPLACED, HUNG, CRASH, EMPTY, STALE,
-    OLD, MEDDLED, STARVED, PAUSE, LONG_PAUSE, DEATH, DROP, FORGET, ONE_MORE,
+    DELAY, LOSS, RESET, PARTITION, ONE_WAY, ISLAND, PUSHES, MISPLACED, HUNG, REFUSAL, CRASH, EMPTY,
+    STALE, OLD, MEDDLED, STARVED, PAUSE, LONG_PAUSE, DEATH, DROP, FORGET, ONE_MORE,
 ];
 
 /// The faults that void promises. A run has at most one of them.

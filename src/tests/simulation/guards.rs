@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::{
+    count::judged,
     history::{Call, Ms, NOBODY, What},
     life::Life,
     server::{Server, resource_index},
@@ -183,6 +184,8 @@ impl World {
             return;
         }
 
+        self.note_recorded_tickets();
+
         let (mut votes, requests) = self.counted_votes();
         self.checks_to_skip = requests / REQUESTS_PER_SKIP;
         votes.sort_unstable();
@@ -199,6 +202,20 @@ impl World {
             let what = format!("calls {calls:?} both count node {node}");
             self.broken("one count", &calls, what);
             self.checks_to_skip = SKIPS_AFTER_VIOLATION;
+        }
+    }
+
+    /// Notes the calls whose tickets a quorum has recorded. A plain `lock` does not tell its caller.
+    fn note_recorded_tickets(&mut self) {
+        let mut calls = Vec::new();
+        for redlock in &self.clients {
+            redlock
+                .client
+                .table
+                .visit(|request, _| calls.extend(self.recorded_call(request)));
+        }
+        for call in calls {
+            self.note(What::Recorded(call));
         }
     }
 
@@ -280,6 +297,10 @@ impl World {
     /// C3: once a release is confirmed, a quorum no longer has its vote. A node that restarted with
     /// old data is exempt.
     pub(super) fn check_released(&mut self, call: u16) {
+        if self.servers.is_empty() {
+            return;
+        }
+        judged("C3");
         let resource = self.history.call(call).resource;
         let settings = self.history.settings_of(call);
         let now = self.now();

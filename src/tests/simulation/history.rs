@@ -1,6 +1,6 @@
 //! What happened in a run, in order. The validators read this and nothing else.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeMap, fmt::Write as _, ops::Range};
 
 use super::rng::call_of;
 
@@ -24,6 +24,9 @@ pub(super) struct History {
     /// The calls by number, beginning with [`NOBODY`].
     pub(super) calls: Vec<Call>,
     pub(super) notes: Vec<Note>,
+    /// By client and independent server: the times during which both ran, and all messages between
+    /// them arrived in time.
+    pub(super) health: BTreeMap<(usize, usize), Vec<Range<Ms>>>,
     /// The indices of each call's notes, filled in when the run is over.
     pub(super) index: Vec<Vec<usize>>,
 }
@@ -44,6 +47,8 @@ pub(super) struct Settings {
     pub(super) retry_count: u32,
     /// `restart_grace`, which is the same for all clients.
     pub(super) grace: Ms,
+    /// How far the servers' clocks are apart at most.
+    pub(super) skew: Ms,
     /// `clock_drift_factor`, in thousandths.
     pub(super) drift: u64,
     /// The longest delay of a message on a healthy link.
@@ -156,6 +161,7 @@ impl Settings {
             unlisted_node: None,
             quorum: self.quorum,
             grace: self.grace,
+            skew: self.skew,
             ephemeral_ttl: self.ephemeral_ttl.max(other.ephemeral_ttl),
             node_timeout: self.node_timeout.max(other.node_timeout),
             poll_interval: self.poll_interval.max(other.poll_interval),
@@ -202,6 +208,8 @@ pub(super) struct Call {
 
     /// When the call began.
     pub(super) asked: Ms,
+    /// When its client was first seen to know that a quorum had recorded its ticket.
+    pub(super) recorded: Option<Ms>,
     /// When it got its guard.
     pub(super) had: Option<Ms>,
     /// When its ttl or its renewal last changed.
@@ -228,6 +236,7 @@ impl Call {
             may_end_by_itself: false,
             is_idle: false,
             asked: 0,
+            recorded: None,
             had: None,
             changed: 0,
             valid: 0,
@@ -307,7 +316,7 @@ pub(super) enum What {
     // ---- The workload's side
     /// The call is polled for the first time.
     Asks(u16),
-    /// `enqueue` returned a ticket.
+    /// The client knows that a quorum has recorded the ticket. This is noted once.
     Recorded(u16),
     /// A future that waits for its turn is polled.
     Polled(u16),
@@ -349,6 +358,14 @@ pub(super) enum What {
     },
     /// Neither vote nor ticket is left on `node`.
     Out { call: u16, node: usize, why: Out },
+
+    // ---- The clients' side, which the sweep of failovers samples
+    /// The waiting call is disconnected, or has only just returned (F2).
+    Away(u16),
+    /// It is connected again.
+    Back(u16),
+    /// The call has begun to count votes.
+    Counts(u16),
 
     // ---- The world's side
     /// A fault, and what it strikes.
@@ -404,6 +421,9 @@ impl What {
             | Self::Releases(call)
             | Self::Confirmed(call)
             | Self::Over(call)
+            | Self::Away(call)
+            | Self::Back(call)
+            | Self::Counts(call)
             | Self::Votes { call, .. }
             | Self::Queues { call, .. }
             | Self::Out { call, .. } => vec![*call],
@@ -476,6 +496,13 @@ impl History {
         (1..).zip(self.calls.iter().skip(1))
     }
 
+    /// Since when the route from the client of `call` to `node` had been healthy at the time `at`.
+    pub(super) fn healthy_since(&self, call: u16, node: usize, at: Ms) -> Option<Ms> {
+        let spells = self.health.get(&(self.call(call).client, node))?;
+        let spell = spells.iter().find(|spell| spell.contains(&at))?;
+        Some(spell.start)
+    }
+
     /// Whether the clock of any node was stepped forward at `since` or later.
     pub(super) fn has_clock_moved(&self, since: Ms) -> bool {
         self.notes
@@ -527,6 +554,17 @@ impl History {
 }
 
 impl Note {
+    /// When the event happened. An expiry is noted later, when the node's next command reveals it.
+    pub(super) fn took_effect_at(&self) -> Ms {
+        match self.what {
+            What::Out {
+                why: Out::Expired { ago, .. },
+                ..
+            } => self.at.saturating_sub(ago),
+            _ => self.at,
+        }
+    }
+
     /// Whether the note helps to explain what happened to `calls`, which began at `start`.
     fn concerns(&self, calls: &[u16], start: Ms) -> bool {
         let sets_the_scene = match &self.what {

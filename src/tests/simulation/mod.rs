@@ -27,6 +27,7 @@ mod guards;
 mod history;
 mod life;
 mod observe;
+mod outage;
 mod processes;
 mod promises;
 mod rng;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::{
-    count::{count, count_reply},
+    count::{count, count_reply, judged},
     history::{Ms, NOBODY, Out, What},
     routes::connections,
     server::{Place, Seen, resource_index},
@@ -181,6 +181,10 @@ impl World {
                 );
             }
 
+            if reply.is_err() && self.servers[exchange.server].read(|server| server.refuses_writes)
+            {
+                continue;
+            }
             count_reply(command.name, &reply.expect("a command that does not fail"));
             self.check_order(exchange, command.id, call);
             callers
@@ -245,6 +249,9 @@ impl World {
             |waiter: &u16| waiters_before.contains(waiter) && !callers.contains_key(waiter);
         for call in newcomers {
             let server = &self.servers[node];
+            if !waiters_before.is_empty() {
+                judged("F4");
+            }
             if !server.has_key(resource, call, now) {
                 continue;
             }

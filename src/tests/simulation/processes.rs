@@ -289,7 +289,7 @@ impl Clients {
         let leases: Vec<Lease> = self.leases.lock().unwrap().values().copied().collect();
         let history = history_of(&leases);
 
-        for violation in promises::violations(&history) {
+        for violation in promises::seen_by_callers(&history) {
             if PROMISES.contains(&violation.promise) {
                 let account = history.account(&violation);
                 panic!("{}: {}\n{account}", violation.promise, violation.what);

@@ -78,10 +78,10 @@ impl World {
         route.session_id = session_id;
         route.session_changed_at = now;
         route.is_shifted = false;
-        route.healthy_since = None;
         if session_id.is_some() || is_down {
             route.is_new = false;
         }
+        self.end_health(client, node);
         self.apply_link(client, node);
     }
 
@@ -96,11 +96,24 @@ impl World {
     /// Updates the route's health. Call this after anything that may have changed it.
     fn review(&mut self, client: usize, node: usize) {
         if !self.is_healthy(client, node) {
-            self.routes[client][node].healthy_since = None;
+            self.end_health(client, node);
         } else if self.routes[client][node].healthy_since.is_none() {
             // A message that was delayed earlier still holds up those behind it.
             let clear_from = self.now().max(self.last_arrival(client, node));
             self.routes[client][node].healthy_since = Some(clear_from);
+            self.history
+                .health
+                .entry((client, node))
+                .or_default()
+                .push(clear_from..Ms::MAX);
+        }
+    }
+
+    fn end_health(&mut self, client: usize, node: usize) {
+        let now = self.now();
+        if self.routes[client][node].healthy_since.take().is_some() {
+            let spells = self.history.health.get_mut(&(client, node)).unwrap();
+            spells.last_mut().unwrap().end = now;
         }
     }
 
@@ -108,7 +121,8 @@ impl World {
     fn is_healthy(&self, client: usize, node: usize) -> bool {
         let life = &self.lives[client];
         let is_client_running = !life.is_dead() && !life.is_paused() && !life.is_starved();
-        let is_server_running = self.servers[node].condition() == Condition::Running;
+        let is_server_running = self.servers[node]
+            .read(|server| server.condition == Condition::Running && !server.refuses_writes);
 
         let route = &self.routes[client][node];
         let is_link_sound = route.link.delay.end() <= route.sound.delay.end()

@@ -79,9 +79,13 @@ pub(super) fn run(seed: u64) -> Outcome {
     let violations = promises::violations(&history)
         .filter(|violation| faults::holds(violation.promise, plan.voiding))
         .collect();
+    // A promise that is void in this run has not been judged.
+    let mut counts = count::take();
+    counts.retain(|case, _| faults::holds(case.split(' ').next().unwrap(), plan.voiding));
+
     Outcome {
         history,
-        counts: count::take(),
+        counts,
         violations,
         beyond: plan.voiding,
     }
@@ -221,6 +225,7 @@ impl Plan {
             node_timeout: rng.pick(&[60, 120, 250]),
             poll_interval: rng.pick(&[40, 100, 200]),
             grace: rng.pick(&[1100, 1500, 3000, 6000, 12_000, 12_000]),
+            skew: 0,
             drift: 10,
             delay: rng.pick(&[1, 2, 2, 5, 5, 10]),
             queue_length: rng.pick(&[1, 2, 64, 64, 64]),
@@ -259,12 +264,14 @@ impl Plan {
 }
 
 /// Creates the network and starts the servers, each with a clock of its own.
-fn set_stage(plan: Plan, settings: Settings, max_drift: u64, rng: &mut SeededRng) -> Stage {
+fn set_stage(plan: Plan, mut settings: Settings, max_drift: u64, rng: &mut SeededRng) -> Stage {
     let skew = if rng.is(80) {
         settings.max_skew().max(USUAL_SKEW)
     } else {
         USUAL_SKEW
     };
+
+    settings.skew = skew;
 
     let network = Network::new();
     let mut servers = Vec::new();

@@ -184,7 +184,7 @@ impl Tally {
         };
 
         for (case, times) in &outcome.counts {
-            *self.counts.entry(case).or_default() += times;
+            *self.counts.entry(case.clone()).or_default() += times;
         }
         self.add_history(&outcome.history);
         self.add_violations(seed, &outcome);
@@ -226,7 +226,7 @@ impl Tally {
     /// Prints the results. Panics if a run has failed, or if `enough` runs lack an `expected` case.
     fn expect_kept(&self, seeds: &Range<u64>, enough: u64, expected: &[&str]) {
         let mut missing = expected.to_vec();
-        missing.retain(|case| !self.counts.contains_key(case));
+        missing.retain(|case| !self.counts.contains_key(*case));
 
         self.print_counts(seeds);
         self.print_reports();

@@ -14,13 +14,14 @@ use tokio::sync::Notify;
 
 use super::{
     count::count,
-    history::{Call, History, Kind, Ms, Note, Settings, What},
+    history::{Call, History, Kind, Ms, NOBODY, Note, Settings, What},
     life::Life,
-    rng::SeededRng,
+    rng::{SeededRng, call_of},
     server::Server,
 };
 use crate::{
     FifoRedlock, LockGuard,
+    proto::request::Request,
     runtime::Clock,
     testing::network::{Link, Network},
 };
@@ -65,6 +66,8 @@ pub(super) struct World {
 
     /// By host, the end of the last lease on its own lock that a shutdown has left to expire.
     pub(super) left_to_expire: BTreeMap<usize, Ms>,
+    /// By client, when one of its replies was last set to be misplaced.
+    pub(super) misplaced_at: BTreeMap<usize, Ms>,
     /// By time, and then by serial, so that actions for one time run in the order of their entry.
     agenda: BTreeMap<(Ms, u64), Action>,
     last_serial: u64,
@@ -149,6 +152,7 @@ impl Sim {
             guards: Vec::new(),
             has_heard_of_loss: BTreeMap::new(),
             left_to_expire: BTreeMap::new(),
+            misplaced_at: BTreeMap::new(),
             agenda: BTreeMap::new(),
             last_serial: 0,
             must_reschedule: false,
@@ -228,11 +232,25 @@ impl World {
         match what {
             What::Forgotten(call) | What::Unpolled(call) => self.call_mut(call).is_idle = true,
             What::Polled(call) => self.call_mut(call).is_idle = false,
+            What::Recorded(call) if self.history.call(call).recorded.is_some() => return,
+            What::Recorded(call) => self.call_mut(call).recorded = Some(at),
             What::Confirmed(call) => self.check_released(call),
             _ => {}
         }
 
         self.history.notes.push(Note { at, what });
+    }
+
+    /// The call of the workload that a waiting `request` belongs to, if a quorum has recorded its
+    /// ticket. Tries and `lock_all` keep no single place, and are left out.
+    pub(super) fn recorded_call(&self, request: &Request) -> Option<u16> {
+        if !request.is_in_queue() {
+            return None;
+        }
+        request.recorded()?;
+
+        let call = call_of(request.id().text())?;
+        (call != NOBODY && !self.history.call(call).is_in_lock_all).then_some(call)
     }
 
     /// Notes that `calls` have broken a promise.

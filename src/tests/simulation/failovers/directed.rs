@@ -21,7 +21,7 @@ use super::{
     setup::{CLIENTS, LONGEST_GRACE, LONGEST_LAG, Proxy, Setup},
     stage::{SETTLED, Stage, pass},
     takeover,
-    validators::{self, PAUSE, check_order},
+    validators::{self, PAUSE},
     work::Waiters,
 };
 use crate::{
@@ -39,7 +39,9 @@ use crate::{
         network::{Host, NetworkState},
         server::{Condition, SERVICE, ServerId, ServerMode, host_name},
     },
-    tests::simulation::{chaos, history::Ms, life::Life, rng::SeededRng, routes, run},
+    tests::simulation::{
+        chaos, history::Ms, life::Life, promises::order::check_order, rng::SeededRng, routes, run,
+    },
 };
 
 const TTL: Ms = 6000;

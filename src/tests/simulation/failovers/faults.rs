@@ -134,6 +134,7 @@ fn set_replica_lag(world: &World, server: ServerId, lag: Duration) {
 /// Misplaces one reply on each connection of a client: its sessions, and those of its look-ups.
 fn misplace_replies(world: &mut World, client: usize) {
     world.fault(MISPLACED, format!("client {client}"));
+    world.misplaced_at.insert(client, world.now());
     for server in all_servers(world) {
         world.misplace_reply(client, server, 500);
     }

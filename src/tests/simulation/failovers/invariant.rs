@@ -65,7 +65,7 @@ impl Clients {
     }
 
     /// The clients that have neither died nor been dropped.
-    fn living(&self) -> Vec<Arc<Client>> {
+    pub(super) fn living(&self) -> Vec<Arc<Client>> {
         let mut processes = self.0.lock().unwrap();
         processes.retain(|process| !process.life.is_dead() && process.client.strong_count() > 0);
 

@@ -12,7 +12,7 @@
 //! | what the clients do | [`work`] |
 //! | random scenarios | [`storm`], [`queue`], [`takeover`], [`deploy`], [`ticks`], [`pauses`] |
 //! | scripted attacks on single rules | [`plots`] |
-//! | the judges | [`validators`] for what the callers see, and [`invariant`] for the servers |
+//! | the judges | [`validators`] and [`presence`] for what the callers see, and [`invariant`] for the servers |
 //! | single cases, outside the sweep | [`directed`] |
 
 mod deploy;
@@ -22,6 +22,7 @@ mod group;
 mod invariant;
 mod pauses;
 mod plots;
+mod presence;
 mod queue;
 mod scenario;
 mod setup;
@@ -32,7 +33,7 @@ mod ticks;
 mod validators;
 mod work;
 
-pub(super) use self::work::hold;
+pub(super) use self::work::{draw_call, hold, request_for};
 use self::{group::Failover, scenario::Scenario, stage::Stage};
 use super::{
     count,
@@ -64,6 +65,8 @@ pub(super) const EXPECTED: &[&str] = &[
     super::faults::MISPLACED,
     storm::CHURN,
     queue::OUTAGE,
+    queue::UNCONFIRMED,
+    super::faults::REFUSAL,
     deploy::SHUTDOWN,
     ticks::RAN,
     pauses::REPLICA_REMOVED,
@@ -75,7 +78,10 @@ pub(super) const EXPECTED: &[&str] = &[
     pauses::FRESH_SENTINEL,
     pauses::NO_CLIENT,
     plots::FAILOVER,
-    validators::ORDER_CHECKED,
+    "F1 judged",
+    "F5 judged",
+    "F7 judged",
+    "order judged",
     validators::PAUSE_CHECKED,
     stage::OPENED_EARLY,
 ];

@@ -7,18 +7,23 @@ use tokio::task::JoinHandle;
 
 use super::{
     faults,
-    group::Failover,
+    group::{Failover, Group, sentinels},
     setup::{CLIENTS, Setup},
-    stage::{Stage, join, pass},
-    validators::{PAUSE, PAUSE_CHECKED, check_kept, check_order},
+    stage::{SETTLED, Stage, join, pass},
+    validators::{PAUSE, PAUSE_CHECKED, check_kept},
     work::Waiters,
 };
 use crate::{
     proto::timing::{RETURN_TIME, as_millis},
-    tests::simulation::{count::count, history::Ms, server::SEMAPHORES},
+    testing::Topology,
+    tests::simulation::{
+        chaos, count::count, history::Ms, outage::Outage, promises::order::check_order,
+        server::SEMAPHORES, world::World,
+    },
 };
 
 pub(super) const OUTAGE: &str = "all clients lose their connections";
+pub(super) const UNCONFIRMED: &str = "no client can confirm the primary";
 
 const HOLDER: usize = 0;
 
@@ -163,36 +168,73 @@ async fn expect_short_pause(stage: &Stage, kind: Failover) {
     stage.expect_lock(PAUSE, HOLDER, within).await;
 }
 
-/// Takes a holder and its waiters through an outage that all clients share. The holder releases
-/// meanwhile, and the outage may outlast the places. Returns the task that judges their order.
+/// Takes a queue through an outage without a failover, which may outlast the places.
 pub(super) async fn play_outage(stage: &mut Stage) -> Vec<JoinHandle<()>> {
-    let resource = stage.rng.pick(&[0, 0, SEMAPHORES]);
-    let lasts = stage.rng.pick(&[0, 1000, 7000]);
+    // A young deployment may still be paused.
+    stage.expect_lock("L1", HOLDER, SETTLED).await;
 
-    let ttl = 12_000;
-    let mut waiters = Waiters::default();
-    waiters.enqueue(stage, HOLDER, resource, ttl, 500).await;
-    for client in [2, 1, 0, 2, 1] {
-        waiters.enqueue(stage, client, resource, ttl, 100).await;
+    let setup = stage.setup;
+    let lasts = stage.rng.pick(&[0, 300, 1200, 2500, 4500, 7000, 11_000]);
+    let kind = stage.rng.below(3);
+    let outage = Outage {
+        sim: &stage.sim,
+        processes: &stage.processes,
+        clients: [0, 1, 2],
+        resource: stage.rng.pick(&[0, 0, SEMAPHORES]),
+        rng: &mut stage.rng,
+        onset: 0,
+        lasts,
+    };
+
+    match kind {
+        0 => outage.play(|world| disconnect_all(world, lasts)).await,
+        1 => outage.play(|world| refuse_all_writes(world, lasts)).await,
+        _ => {
+            let onset = as_millis(setup.timing().primary_lease);
+            let strike =
+                |world: &mut World| stop_look_ups(world, &stage.group, setup, onset + lasts);
+            Outage { onset, ..outage }.play(strike).await;
+        }
     }
+    Vec::new()
+}
 
+fn disconnect_all(world: &mut World, lasts: Ms) {
     // F2 promises the order only if each client's first attempt to reconnect fails, and all clients
     // are back within `RETURN_TIME` of each other.
     let earliest_return = 50;
     let latest_return = as_millis(RETURN_TIME) * 4 / 5;
-    stage.sim.with(|world| {
-        world.fault(OUTAGE, format!("{lasts} ms"));
-        for client in 0..CLIENTS {
-            let returns_after = lasts + world.rng.between(earliest_return, latest_return);
-            faults::disconnect(world, client, returns_after);
-        }
-    });
 
-    let sim = stage.sim.clone();
-    let judge = async move {
-        let Waiters { calls, tasks } = waiters;
-        join(tasks).await;
-        sim.with(|world| check_order(world, &calls));
+    world.fault(OUTAGE, format!("{lasts} ms"));
+    for client in 0..CLIENTS {
+        let returns_after = lasts + world.rng.between(earliest_return, latest_return);
+        faults::disconnect(world, client, returns_after);
+    }
+}
+
+fn refuse_all_writes(world: &mut World, lasts: Ms) {
+    for server in faults::all_servers(world) {
+        chaos::refuse_writes(world, server, lasts);
+    }
+}
+
+/// Keeps all clients from confirming the primary, while their sessions stay open.
+fn stop_look_ups(world: &mut World, group: &Group, setup: Setup, lasts: Ms) {
+    world.fault(UNCONFIRMED, format!("{lasts} ms"));
+
+    let (mut voters, spared) = match setup.topology {
+        Some(Topology::Sentinel) => (sentinels(world), 0),
+        Some(Topology::Cluster) => (group.primaries(), group.busy_shard(world)),
+        Some(Topology::Address) | None => {
+            for client in 0..CLIENTS {
+                faults::blind(world, client, lasts);
+            }
+            return;
+        }
     };
-    vec![tokio::spawn(judge)]
+
+    voters.remove(spared);
+    for voter in voters {
+        faults::hang(world, voter, lasts);
+    }
 }

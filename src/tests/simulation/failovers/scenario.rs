@@ -31,14 +31,15 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
-    /// All scenarios, each as often as it is to be played in fifteen runs.
-    const WEIGHTED: [Self; 15] = [
+    /// All scenarios, each as often as it is to be played in sixteen runs.
+    const WEIGHTED: [Self; 16] = [
         Self::Storm,
         Self::Queue,
         Self::Queue,
         Self::Takeover,
         Self::Deploy,
         Self::Ticks,
+        Self::Outage,
         Self::Outage,
         Self::Takeover,
         Self::Pauses,
@@ -169,7 +170,7 @@ impl Scenario {
 
     fn draw_partitions(self, rng: &mut SeededRng) -> usize {
         match self {
-            Self::Queue => 1,
+            Self::Queue | Self::Outage => 1,
             _ => rng.pick(&[1, 1, 4]),
         }
     }

@@ -12,6 +12,7 @@ use super::{
     faults,
     group::{Failover, Group, SYNC, Signs},
     invariant::Clients,
+    presence,
     setup::{CLIENTS, Proxy, Setup},
 };
 use crate::{
@@ -65,6 +66,7 @@ impl Stage {
         let settings = Settings {
             grace: setup.grace,
             delay: setup.delay,
+            skew: setup.apart,
             ..Settings::default()
         };
         let sim = Sim::new(&network, rng.fork(), settings.clone(), Vec::new());
@@ -89,6 +91,7 @@ impl Stage {
         let agenda = tokio::spawn(sim.clone().run());
         let watched = Clients::default();
         tokio::spawn(watched.clone().watch(sim.clone()));
+        tokio::spawn(presence::watch(watched.clone(), sim.clone()));
 
         let mut stage = Self {
             sim,

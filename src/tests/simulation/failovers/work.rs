@@ -13,6 +13,7 @@ use crate::{
         rng::SeededRng,
         run::Process,
         server::SEMAPHORES,
+        work::on_behalf_of,
         world::Sim,
     },
 };
@@ -47,7 +48,7 @@ impl Waiters {
         let call = sim.with(|world| world.call(call));
 
         sim.note(What::Asks(call));
-        let ticket = request.enqueue().await;
+        let ticket = on_behalf_of(call, request.enqueue()).await;
         let mut ticket = ticket.expect("a request that waits through the failover");
         sim.note(What::Recorded(call));
 
@@ -80,7 +81,7 @@ impl Stage {
 
         spawn_caller(life, async move {
             sim.note(What::Asks(call));
-            match request.await {
+            match on_behalf_of(call, request).await {
                 Ok(guard) => hold(&sim, call, guard, holds).await,
                 Err(error) => sim.note(What::Failed(call, error.to_string())),
             }
@@ -97,14 +98,14 @@ impl Stage {
 }
 
 /// Draws a call: for permits if the resource is a semaphore, and otherwise mostly a writer's.
-pub(super) fn draw_call(
+pub(in crate::tests::simulation) fn draw_call(
     rng: &mut SeededRng,
     client: usize,
     resource: usize,
     kind: Kind,
     ttl: Ms,
 ) -> Call {
-    let is_semaphore = resource == SEMAPHORES;
+    let is_semaphore = resource >= SEMAPHORES;
     Call {
         shared: is_semaphore || rng.is(15),
         permits: is_semaphore.then_some((WEIGHT, LIMIT)),
@@ -113,7 +114,7 @@ pub(super) fn draw_call(
 }
 
 /// The request that a call describes. It has no time limit.
-pub(super) fn request_for(redlock: &FifoRedlock, call: &Call) -> LockRequest {
+pub(in crate::tests::simulation) fn request_for(redlock: &FifoRedlock, call: &Call) -> LockRequest {
     let name = format!("r{}", call.resource);
     let ttl = Duration::from_millis(call.ttl);
 

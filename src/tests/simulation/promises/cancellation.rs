@@ -1,11 +1,18 @@
 //! C2 and C4: requests that are dropped, released or forgotten.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
-use crate::tests::simulation::history::{History, Ms, Note, Out, Settings, Violation, What};
-
-/// For how long after it began a fault may still keep a client from passing a grant on.
-const FAULT_AFTERMATH: Ms = 5000;
+use super::order::DISCONNECTED;
+use crate::{
+    proto::timing::{RETURN_TIME, as_millis},
+    tests::simulation::{
+        count::{excused, judged},
+        history::{History, Ms, Out, Violation, What},
+    },
+};
 
 /// C2: a request keeps its ticket as long as it lives, however often `acquire` is dropped.
 pub(super) fn c2(history: &History) -> Vec<Violation> {
@@ -24,7 +31,7 @@ fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
 
     for note in history.of(call) {
         match note.what {
-            What::Had(..) | What::Given(_) | What::Failed(..) => break,
+            What::Works(_) | What::Had(..) | What::Given(_) | What::Failed(..) => break,
             What::Recorded(_) => {
                 tickets.first_round_ends = Some(note.at + settings.max_in_flight());
                 tickets.look_for_agreement(quorum);
@@ -47,13 +54,16 @@ fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
         }
     }
 
+    if tickets.agreed.is_some() {
+        judged("C2");
+    }
     found
 }
 
 /// The tickets that the nodes have for one call.
 #[derive(Default)]
 struct Tickets {
-    /// Until when a command of the first round may still run. `None` until `enqueue` has returned.
+    /// Until when a command of the first round may still run. `None` until the ticket is recorded.
     first_round_ends: Option<Ms>,
     agreed: Option<u64>,
     /// By node: the ticket that it has had last.
@@ -147,103 +157,93 @@ pub(super) fn c4(history: &History) -> Vec<Violation> {
     found
 }
 
-/// How long an unpolled request may keep a grant. Its client learns of the grant by a poll at the
-/// latest, and waits for one waiter ttl. Two calls may time out, and three round trips succeed.
-fn longest_unused_grant(settings: &Settings) -> Ms {
-    settings.ephemeral_ttl + settings.poll_interval + 2 * settings.node_timeout + 6 * settings.delay
-}
-
-/// Finds the votes that `call` gave up only after it had left its grant unused for too long.
+/// Judges each time for which `call` had a quorum of the votes while nobody polled it. Such a time
+/// ends with the quorum, or when the caller returns.
 fn hoarded_grants(history: &History, call: u16) -> Vec<Violation> {
     let settings = history.settings_of(call);
-    let client = history.call(call).client;
+
     let mut found = Vec::new();
     // By node: since when the client can count its vote.
     let mut votes: BTreeMap<usize, Ms> = BTreeMap::new();
-    let mut last_polled = 0;
-
+    let mut unpolled_since = None;
     for note in history.of(call) {
+        let votes_before = votes.clone();
+        let was_unpolled_since = unpolled_since;
+        let mut until = note.at;
+
         match note.what {
-            What::Had(..) | What::Works(_) | What::Given(_) | What::Failed(..) => break,
-            // A caller may poll again if the grant first had to be extended.
-            What::Polled(_) => last_polled = note.at,
+            What::Had(..) | What::Works(_) => break,
+            What::Unpolled(_) | What::Forgotten(_) => {
+                unpolled_since = unpolled_since.or(Some(note.at))
+            }
+            What::Polled(_) | What::Given(_) | What::Failed(..) => unpolled_since = None,
             What::Votes { node, up_since, .. } => {
                 // The client counts the vote only once the node is past its grace.
                 let counts_from = note.at.max(settings.counts_from(up_since));
                 votes.entry(node).or_insert(counts_from);
             }
-            // The request has given the vote back, or the node has lost it.
-            What::Queues { node, .. }
-            | What::Out {
-                node,
-                why: Out::Forgot,
-                ..
-            } => {
+            What::Queues { node, .. } | What::Out { node, .. } => {
                 votes.remove(&node);
-            }
-            What::Out { node, .. } => {
-                if let Some(granted) = quorum_since(&votes, settings.quorum) {
-                    let since = granted.max(last_polled);
-                    let unused_for = note.at.saturating_sub(since);
-
-                    if unused_for > longest_unused_grant(settings)
-                        && !was_disturbed(history, client, since, note.at)
-                        && !votes
-                            .keys()
-                            .any(|voter| was_cut_off(history, client, *voter, since))
-                    {
-                        let what = format!(
-                            "call {call} had a quorum of the votes for {unused_for} ms, and nobody took them"
-                        );
-                        found.push(Violation::new("C4", note.at, &[call], what));
-                    }
-                }
-                votes.remove(&node);
+                until = note.took_effect_at();
             }
             _ => {}
         }
-    }
 
+        let has_ended = unpolled_since.is_none() || votes.len() < votes_before.len();
+        if has_ended && let Some(since) = was_unpolled_since {
+            found.extend(judge_unused_votes(
+                history,
+                call,
+                &votes_before,
+                since..until,
+            ));
+        }
+    }
     found
 }
 
-/// Since when a quorum has voted.
-fn quorum_since(votes: &BTreeMap<usize, Ms>, quorum: usize) -> Option<Ms> {
-    let mut times: Vec<Ms> = votes.values().copied().collect();
+/// Reports `call` if a quorum of its `votes` lasted for too much of the time `unpolled`.
+fn judge_unused_votes(
+    history: &History,
+    call: u16,
+    votes: &BTreeMap<usize, Ms>,
+    unpolled: Range<Ms>,
+) -> Option<Violation> {
+    let settings = history.settings_of(call);
+
+    // The client learns of the grant by a poll or a keep-alive, and waits for one waiter ttl. Two calls
+    // may time out, and three round trips succeed.
+    let waiter_ttl = settings.waiter_ttl(history.call(call).first_ttl);
+    let longest = waiter_ttl + waiter_ttl / 3 + 2 * settings.node_timeout + 6 * settings.delay;
+    let is_too_long = |since: Ms| since.max(unpolled.start) + longest < unpolled.end;
+
+    let granted = quorum_since(votes.values().copied(), settings.quorum)?;
+    if !is_too_long(granted) {
+        judged("C4");
+        return None;
+    }
+
+    // A vote is known only over a healthy route, and after an outage the turn comes later (R4).
+    let wait_after_outage = as_millis(RETURN_TIME) + settings.node_timeout;
+    let known_votes = votes.iter().filter_map(|(&node, &voted)| {
+        let healthy_since = history.healthy_since(call, node, unpolled.end)?;
+        Some(voted.max(healthy_since + wait_after_outage))
+    });
+    if !quorum_since(known_votes, settings.quorum).is_some_and(is_too_long) {
+        excused("C4", DISCONNECTED);
+        return None;
+    }
+
+    judged("C4");
+    let what = format!(
+        "call {call} has had a quorum of the votes since {granted} ms, and nobody took them"
+    );
+    Some(Violation::new("C4", unpolled.end, &[call], what))
+}
+
+/// The time by which a quorum of `times` has come.
+fn quorum_since(times: impl Iterator<Item = Ms>, quorum: usize) -> Option<Ms> {
+    let mut times: Vec<Ms> = times.collect();
     times.sort_unstable();
     times.get(quorum - 1).copied()
-}
-
-/// Excuses C4: a scenario had cut `client` off from `node` at the time `at`, so that the client
-/// could not learn of that node's vote.
-fn was_cut_off(history: &History, client: usize, node: usize, at: Ms) -> bool {
-    for note in history.notes.iter().rev() {
-        if let What::Cut {
-            client: cut_client,
-            node: cut_node,
-            is_cut,
-        } = note.what
-            && (cut_client, cut_node) == (client, node)
-            && note.at <= at
-        {
-            return is_cut;
-        }
-    }
-    false
-}
-
-/// Excuses C4: some fault began between shortly before `from` and `to`. Any fault will do, even one
-/// that has struck another client.
-fn was_disturbed(history: &History, client: usize, from: Ms, to: Ms) -> bool {
-    let window = from.saturating_sub(FAULT_AFTERMATH)..=to;
-    let is_disturbance = |note: &Note| match note.what {
-        What::Fault(..) => true,
-        What::Paused(other) | What::Crashed(other) => other == client,
-        _ => false,
-    };
-
-    history
-        .notes
-        .iter()
-        .any(|note| window.contains(&note.at) && is_disturbance(note))
 }

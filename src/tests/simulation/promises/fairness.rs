@@ -1,47 +1,23 @@
-//! F1 to F7: the order in which requests are served.
+//! F1 and F2 on independent servers, where the history shows every vote and every place.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::tests::simulation::history::{History, Ms, Note, Out, Pair, Violation, What};
+use super::order::{self, DISCONNECTED, Overtaking, RESTART, UNPOLLED};
+use crate::tests::simulation::{
+    count::{excused, judged},
+    history::{History, Ms, Note, Out, Violation, What},
+};
 
-/// F1: if a quorum recorded the ticket of one writer before another writer asked, the first is
-/// served first. Also, `enqueue` returns only once a quorum has recorded the ticket.
-pub(super) fn f1(history: &History) -> Vec<Violation> {
-    let mut found = overtakings(history, "F1", Pair::Writers);
+/// F1, F5 and F7. Also, a client takes a ticket for recorded only once a quorum has it.
+pub(super) fn order(history: &History) -> Vec<Violation> {
+    let mut found = order::overtakings(history, exception);
     for (call, _) in history.numbered() {
         found.extend(unrecorded_ticket(history, call));
     }
     found
 }
 
-/// F5: the order of F1 also holds between a reader and a writer.
-pub(super) fn f5(history: &History) -> Vec<Violation> {
-    overtakings(history, "F5", Pair::ReaderAndWriter)
-}
-
-/// F7: the order of F1 also holds between two requests for permits that do not fit together. Others
-/// may enter in any order.
-pub(super) fn f7(history: &History) -> Vec<Violation> {
-    let mut found = overtakings(history, "F7", Pair::Shared);
-    found.retain(|violation| !fit_together(history, &violation.calls));
-    found
-}
-
-/// Whether shared `calls` fit within the largest limit that any call names for their resource.
-/// Readers weigh nothing, so they always do.
-fn fit_together(history: &History, calls: &[u16]) -> bool {
-    let resource = history.call(calls[0]).resource;
-    let rivals = history
-        .calls
-        .iter()
-        .filter(|call| call.resource == resource);
-    let limit = rivals.map(|call| call.limit()).max().unwrap_or(0);
-
-    let weight: u32 = calls.iter().map(|call| history.call(*call).weight()).sum();
-    weight <= limit
-}
-
-/// Reports `call` if its `enqueue` returned although no quorum had the same ticket for it. A later
+/// Reports `call` if it counted as recorded although no quorum had the same ticket for it. A later
 /// request could get a lower one.
 fn unrecorded_ticket(history: &History, call: u16) -> Option<Violation> {
     // By ticket: the nodes that have had it.
@@ -69,125 +45,79 @@ fn unrecorded_ticket(history: &History, call: u16) -> Option<Violation> {
     None
 }
 
-/// Finds two calls of the kinds `pair` of which the later asked after `enqueue` had returned for
-/// the first, and was served while the first still waited.
-///
-/// There are two excuses: the first call [stood aside](may_have_stood_aside), or its ticket did not
-/// [stay on a quorum](stayed_on_quorum). F2 and S4 check why a ticket is missing on a node.
-fn overtakings(history: &History, promise: &'static str, pair: Pair) -> Vec<Violation> {
-    let mut asked_at: BTreeMap<u16, Ms> = BTreeMap::new();
-    let mut served_at: BTreeMap<u16, Ms> = BTreeMap::new();
-    for note in &history.notes {
-        match note.what {
-            What::Asks(call) => asked_at.entry(call).or_insert(note.at),
-            What::Had(call, _) => served_at.entry(call).or_insert(note.at),
-            _ => continue,
-        };
-    }
-
-    let mut found = Vec::new();
-    for note in &history.notes {
-        let What::Recorded(first) = note.what else {
-            continue;
-        };
-        let recorded = note.at;
-        let ends = [served_at.get(&first).copied(), gave_up_at(history, first)];
-        let waited_until = ends.into_iter().flatten().min().unwrap_or(Ms::MAX);
-
-        for (&later, &served) in &served_at {
-            let are_rivals =
-                history.are_for_same_resource(first, later) && history.pair(first, later) == pair;
-            let has_overtaken = are_rivals
-                && asked_at.get(&later).is_some_and(|asked| *asked > recorded)
-                && served < waited_until;
-
-            if has_overtaken
-                && !may_have_stood_aside(history, first, served)
-                && stayed_on_quorum(history, first, recorded, served)
-            {
-                let what = format!(
-                    "call {later} asked after the ticket of call {first} was recorded, and was served before it"
-                );
-                found.push(Violation::new(promise, served, &[first, later], what));
-            }
-        }
-    }
-    found
-}
-
-/// When a call was dropped, failed, or died with its client.
-fn gave_up_at(history: &History, call: u16) -> Option<Ms> {
-    let client = history.call(call).client;
-    let end = history.notes.iter().find(|note| match note.what {
-        What::Given(other) | What::Failed(other, _) => other == call,
-        What::Crashed(other) => other == client,
-        _ => false,
-    })?;
-    Some(end.at)
-}
-
-/// Excuses F1: at some time up to `until`, the call had the votes of a quorum while nobody polled
-/// it. The lock then passes on (C4).
-fn may_have_stood_aside(history: &History, call: u16, until: Ms) -> bool {
-    let quorum = history.settings_of(call).quorum;
-    let mut voters = BTreeSet::new();
-    let mut is_polled = false;
-
-    for note in history.of(call).filter(|note| note.at <= until) {
-        match note.what {
-            What::Polled(_) => is_polled = true,
-            What::Unpolled(_) | What::Forgotten(_) => is_polled = false,
-            What::Votes { node, .. } => {
-                voters.insert(node);
-            }
-            What::Out { node, .. } => {
-                voters.remove(&node);
-            }
-            _ => {}
-        }
-
-        if !is_polled && voters.len() >= quorum {
-            return true;
-        }
-    }
-
-    false
-}
-
-/// Whether the call's ticket was on a quorum from `from` to `to`. If not, the call counts as
-/// disconnected, and lets others pass (F2).
-///
-/// A node that got the ticket after `from` counts only after [a while][lag]. It may have voted for
-/// a later request in the meantime, which needs time to give that vote back.
-///
-/// [lag]: crate::tests::simulation::history::Settings::max_lag
-fn stayed_on_quorum(history: &History, call: u16, from: Ms, to: Ms) -> bool {
-    let quorum = history.settings_of(call).quorum;
-    let max_lag = history.settings.max_lag();
-    let is_on_quorum = |arrivals: &BTreeMap<usize, Ms>, now: Ms| {
-        let counts = |arrival: &&Ms| **arrival <= from || now.saturating_sub(**arrival) >= max_lag;
-        arrivals.values().filter(counts).count() >= quorum
+/// The exception of F1 that covers an overtaking. Only the time from the later call's first vote on
+/// matters, and the time that the first call needs to return to the queue.
+fn exception(history: &History, overtaking: Overtaking) -> Option<&'static str> {
+    let Overtaking { first, later, at } = overtaking;
+    let has_lost_data = |note: &Note| {
+        note.at <= at
+            && matches!(
+                note.what,
+                What::Out {
+                    why: Out::Forgot,
+                    ..
+                }
+            )
     };
-    let notes = history.of(call).filter(|note| note.at <= to);
-    let (before, during): (Vec<&Note>, Vec<&Note>) = notes.partition(|note| note.at <= from);
+    if overtaking.is_just_after(history) && history.of(first).any(has_lost_data) {
+        return Some(RESTART);
+    }
 
-    // By node: since when the ticket has been there.
+    // Nothing excuses passing a call that the nodes have had all along.
+    let voted_at = oldest_vote(history, later, at);
+    if stayed_on_quorum(history, first, voted_at, at) {
+        return None;
+    }
+
+    let since = voted_at.saturating_sub(history.settings_of(first).max_lag());
+    if !was_connected(history, first, since, at) {
+        return Some(DISCONNECTED);
+    }
+    let has_had_turn = |note: &Note| note.at <= at && matches!(note.what, What::Votes { .. });
+    if overtaking.was_unpolled(history, since) && history.of(first).any(has_had_turn) {
+        return Some(UNPOLLED);
+    }
+    None
+}
+
+/// When `call` got the oldest of the votes that it may count at the time `at`.
+fn oldest_vote(history: &History, call: u16, at: Ms) -> Ms {
+    let mut votes = BTreeMap::new();
+    for note in history.of(call).filter(|note| note.at <= at) {
+        match note.what {
+            What::Votes { node, .. } => votes.insert(node, note.at),
+            What::Queues { node, .. }
+            | What::Out {
+                node,
+                why: Out::Own,
+                ..
+            } if note.at < at => votes.remove(&node),
+            _ => None,
+        };
+    }
+    votes.into_values().min().unwrap_or(at)
+}
+
+/// Whether the same quorum of the nodes had the call from before `from` until `to`.
+fn stayed_on_quorum(history: &History, call: u16, from: Ms, to: Ms) -> bool {
     let mut arrivals = BTreeMap::new();
-    for note in before {
+    for note in history.of(call).filter(|note| note.at <= to) {
         track_arrival(&mut arrivals, note);
     }
-    if !is_on_quorum(&arrivals, from) {
-        return false;
-    }
+    let steady = arrivals.values().filter(|arrival| **arrival < from);
+    steady.count() >= history.settings_of(call).quorum
+}
 
-    // Only the loss of a node can end the quorum.
-    for note in during {
-        track_arrival(&mut arrivals, note);
-        if matches!(note.what, What::Out { .. }) && !is_on_quorum(&arrivals, note.at) {
-            return false;
-        }
-    }
-    true
+/// Whether a quorum of the nodes answered the call in time, from `from` to `to`.
+fn was_connected(history: &History, call: u16, from: Ms, to: Ms) -> bool {
+    let settings = history.settings_of(call);
+    let is_healthy = |node: &usize| {
+        history
+            .healthy_since(call, *node, to)
+            .is_some_and(|since| since <= from)
+    };
+    can_keep_place(history, call)
+        && settings.listed_nodes().filter(is_healthy).count() >= settings.quorum
 }
 
 /// Updates since when each node has had a vote or a place of a call.
@@ -245,8 +175,8 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
     let waiter_ttl = settings.waiter_ttl(history.call(call).first_ttl);
     let longest_excuse = waiter_ttl + 2 * settings.node_timeout + 4 * settings.delay;
 
+    judged("F2");
     let mut found = Vec::new();
-    let mut is_recorded = false;
     let mut voters = BTreeSet::new();
     // The votes that the call may have had since it was last polled.
     let mut unused_votes = BTreeSet::new();
@@ -256,10 +186,12 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
 
     for note in history.of(call) {
         match note.what {
-            What::Given(_) | What::Failed(..) | What::NotHad(_) | What::Had(..) => break,
-            // An unpolled first round is not kept alive, because it has no ticket yet.
-            What::Forgotten(_) | What::Unpolled(_) if !is_recorded => break,
-            What::Recorded(_) => is_recorded = true,
+            What::Given(_)
+            | What::Failed(..)
+            | What::NotHad(_)
+            | What::Had(..)
+            | What::Works(_) => break,
+
             What::Polled(_) => unused_votes.clear(),
             What::Unpolled(_) => unused_votes.clone_from(&voters),
             What::Votes { node, .. } => {
@@ -304,6 +236,8 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
                         "the ticket of call {call} ran out on node {node}, which its client could reach for {healthy} ms"
                     );
                     found.push(Violation::new("F2", note.at, &[call], what));
+                } else {
+                    excused("F2", DISCONNECTED);
                 }
             }
             _ => {}
@@ -316,7 +250,7 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
 /// When a quorum of the nodes first had the call at the same time, in the queue or with their vote.
 fn first_on_quorum(history: &History, call: u16) -> Option<Ms> {
     let mut notes: Vec<&Note> = history.of(call).collect();
-    notes.sort_by_key(|note| took_effect_at(note));
+    notes.sort_by_key(|note| note.took_effect_at());
 
     let quorum = history.settings_of(call).quorum;
     let mut arrivals = BTreeMap::new();
@@ -327,15 +261,4 @@ fn first_on_quorum(history: &History, call: u16) -> Option<Ms> {
         }
     }
     None
-}
-
-/// When an event happened. An expiry is noted later, when the node's next command reveals it.
-fn took_effect_at(note: &Note) -> Ms {
-    match note.what {
-        What::Out {
-            why: Out::Expired { ago, .. },
-            ..
-        } => note.at.saturating_sub(ago),
-        _ => note.at,
-    }
 }

@@ -11,30 +11,43 @@
 
 mod cancellation;
 mod fairness;
+pub(super) mod order;
 mod safety;
 mod verdicts;
 
 use super::history::{History, Violation, What};
 
-const VALIDATORS: &[fn(&History) -> Vec<Violation>] = &[
+type Validator = fn(&History) -> Vec<Violation>;
+
+/// The validators that need only what the callers see.
+const OF_CALLERS: &[Validator] = &[
     safety::s1,
     safety::s2,
     safety::s2_in_sequence,
-    safety::s5,
     safety::s6,
     safety::s7,
     safety::s8,
-    fairness::f1,
+];
+
+/// The validators that also need a record of the votes and places on each node.
+const OF_NODES: &[Validator] = &[
+    safety::s5,
+    fairness::order,
     fairness::f2,
-    fairness::f5,
-    fairness::f7,
     verdicts::verdicts,
     cancellation::c2,
     cancellation::c4,
 ];
 
-/// All violations in a history, including those of promises that its faults void.
+/// All violations in a history of independent servers, including those of promises that its faults
+/// void.
 pub(super) fn violations(history: &History) -> impl Iterator<Item = Violation> {
+    let on_nodes = OF_NODES.iter().flat_map(|validate| validate(history));
+    seen_by_callers(history).chain(on_nodes)
+}
+
+/// The violations that were noted during a run, or that show in what its callers have seen.
+pub(super) fn seen_by_callers(history: &History) -> impl Iterator<Item = Violation> {
     let mut found = Vec::new();
 
     for note in &history.notes {
@@ -42,7 +55,7 @@ pub(super) fn violations(history: &History) -> impl Iterator<Item = Violation> {
             found.push(Violation::new(promise, note.at, calls, what.clone()));
         }
     }
-    for validate in VALIDATORS {
+    for validate in OF_CALLERS {
         found.extend(validate(history));
     }
 

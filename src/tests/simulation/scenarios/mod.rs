@@ -20,6 +20,7 @@ use tokio::{
 
 use super::{
     chaos,
+    count::judged,
     history::{Call, Kind, Ms, Settings, What},
     life::{self, Life, Part},
     rng::SeededRng,
@@ -77,6 +78,7 @@ scenarios! {
     reaches_a_minority: 6,
     answers_come_too_late: 6,
     asks_a_minority: 3,
+    shared_outage: 9,
     hasty_in_front: 3,
     stands_still: 3,
     hasty_attempt: 3,
@@ -443,6 +445,7 @@ impl Scenario<'_> {
         bound: u64,
         what: &str,
     ) {
+        judged(promise);
         if value > bound {
             let what = format!("{what}: took {value} ms, may take {bound}");
             self.with_world(|world| world.broken(promise, calls, what));

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use super::*;
+use crate::tests::simulation::outage::Outage;
 
 /// One worker's turn with the lock.
 struct Turn {
@@ -22,6 +23,35 @@ struct Lineup {
 }
 
 impl Scenario<'_> {
+    /// F2, F4: a majority of the nodes refuses writes or hangs, and a queue keeps its order.
+    pub(super) async fn shared_outage(&mut self) {
+        let clients = [(); 3].map(|()| self.add_client());
+        let lasts = self.rng.pick(&[200, 1200, 3000, 6000]);
+        let nodes = self.rng.pick(&[self.base.quorum, self.base.nodes]);
+        // A client does not take a few timeouts for an outage.
+        let hangs = lasts >= 3000 && self.rng.is(50);
+
+        let outage = Outage {
+            sim: &self.stage.sim,
+            processes: self.processes,
+            clients,
+            resource: self.resource + self.rng.pick(&[0, 0, SEMAPHORES]),
+            rng: self.rng,
+            onset: 0,
+            lasts,
+        };
+        let strike = |world: &mut World| {
+            for node in 0..nodes {
+                if hangs {
+                    chaos::hang(world, node, lasts, format!("node {node}, {lasts} ms"));
+                } else {
+                    chaos::refuse_writes(world, node, lasts);
+                }
+            }
+        };
+        outage.play(strike).await;
+    }
+
     /// Equal turns: workers take the lock, or permits, in a loop. Their counts of turns stay within
     /// one of each other. Workers that hold permits together may requeue in any order, so for them
     /// it is enough that none waits for two whole rounds.
