@@ -10,7 +10,7 @@ use tokio::task::coop::consume_budget;
 
 use super::{
     Key,
-    row::Signal,
+    row::{Caller, Signal},
     table::{Table, wait},
     task::Driver,
 };
@@ -34,15 +34,14 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Adds a request for `resource`, which the driver sends at once. `is_nested` means that the
-    /// request comes from work that runs under a lease.
+    /// Adds a request for `resource`, which the driver sends at once.
     pub(crate) fn new(
         driver: &Arc<Driver>,
         resource: &Arc<Resource>,
-        is_nested: bool,
+        caller: Caller,
         request: impl FnOnce(Cx<'_>) -> Request,
     ) -> Result<Self, Error> {
-        let Some((key, signal)) = driver.table.add(is_nested, request) else {
+        let Some((key, signal)) = driver.table.add(caller, request) else {
             return Err(ErrorKind::ShutDown.for_name(resource.name()));
         };
         let entry = Self {

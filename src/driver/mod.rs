@@ -13,6 +13,7 @@
 //! | [`task`] | The loop that sends and receives. |
 //! | [`table`] | The mutex around the state, and the waits for it to change. |
 //! | [`state`] | The requests, and everything that follows when one of them changes. |
+//! | [`outages`] | When requests must wait for other clients to return. |
 //! | [`row`] | One request, and what its callers have been told about it. |
 //! | [`schedule`], [`queues`], [`batch`] | When commands are due, in which order they go, and with which others. |
 //! | [`reports`] | What a change of the connections means for the requests. |
@@ -20,6 +21,7 @@
 
 mod batch;
 mod entry;
+mod outages;
 pub(crate) mod partitions;
 mod queues;
 pub(crate) mod releases;
@@ -32,6 +34,7 @@ mod task;
 
 pub(crate) use self::{
     entry::{Entry, Watch},
+    row::Caller,
     table::Table,
     task::Driver,
 };

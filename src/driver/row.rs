@@ -33,11 +33,19 @@ pub(super) struct Row {
 /// Who a request belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// A caller has the request's [`Entry`](super::Entry). `is_nested` says that this caller is
-    /// work that runs under a lease.
-    Caller { is_nested: bool },
+    /// A caller has the request's [`Entry`](super::Entry).
+    Caller(Caller),
     /// The request stays only to be released.
     Nobody,
+}
+
+/// What the driver needs to know of the call that has made a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Caller {
+    /// Whether it is work under a lease, which a shutdown still serves so that it can finish.
+    pub(crate) is_nested: bool,
+    /// Whether it would wait for a holder. A `lock_all` may, although its requests are tries.
+    pub(crate) may_wait: bool,
 }
 
 /// Wakes the callers that wait for a request to change.

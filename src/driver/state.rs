@@ -22,6 +22,7 @@ use uuid::Uuid;
 use super::{
     Key,
     batch::{BATCH, Batch},
+    outages::{Outages, Return},
     queues::Lane,
     releases::Releases,
     reports,
@@ -82,6 +83,9 @@ pub(super) struct State {
     /// Until when the driver sleeps; `None` while it is awake.
     asleep_until: Option<Time>,
 
+    outages: Outages,
+    /// The end of the last long outage, which also holds back the requests made just after it.
+    last_return: Option<Return>,
     /// For each node, the releases that a successor may lack.
     releases: Vec<Releases>,
     /// The highest counter that each node has shown with a vote.
@@ -132,6 +136,8 @@ impl State {
         };
 
         Self {
+            outages: Outages::new(&nodes),
+            last_return: None,
             surroundings: Surroundings {
                 settings,
                 nodes,
@@ -214,6 +220,9 @@ impl State {
 
         // An empty change is enough to get the request scheduled.
         self.change(key, |_, _| ());
+        if let Some(end) = self.last_return {
+            self.hold_back(key, end);
+        }
         (key, signal)
     }
 
@@ -393,6 +402,7 @@ impl State {
 
         // After a failover, the client reports the highest counter, so that tokens keep rising.
         self.note_counter(node, push.counter);
+        self.note_success(node);
         if let Some(&key) = self.keys.get(&push.request) {
             self.change(key, |request, cx| {
                 request.handle_push(node, session_id, push, cx)
@@ -417,7 +427,21 @@ impl State {
         // If a failover has happened since the batch was sent, the new primary may lack the
         // releases that these replies confirm. The requests must then send them again (R16).
         let is_of_earlier_term = self.releases[index].is_of_earlier_term(batch.session_id);
+        let is_of_this_session = self
+            .nodes()
+            .session(index)
+            .is_ok_and(|session| session.id == batch.session_id);
+
         for (&key, reply) in batch.keys.iter().zip(replies) {
+            if is_of_this_session {
+                match &reply {
+                    Ok(_) => self.note_success(index),
+                    Err(cause) => self
+                        .outages
+                        .on_failure(index, cause, self.surroundings.cx()),
+                }
+            }
+
             // After a failover, the client reports the highest counter, so that tokens keep rising.
             if let Ok(Reply::Voted { counter, .. }) = reply {
                 self.note_counter(index, counter);
@@ -433,6 +457,34 @@ impl State {
         // Releases are kept until the replicas have them, and the room for that is limited.
         if self.releases[index].has_backlog() {
             node.hurry_replicas();
+        }
+    }
+
+    /// Notes that a node works. This must come before a request gets the node's vote.
+    fn note_success(&mut self, node: NodeIndex) {
+        if let Some(end) = self.outages.on_success(&[node], self.surroundings.cx()) {
+            self.on_return(end);
+        }
+    }
+
+    /// Makes the requests wait for the other clients to return from an outage (R4).
+    fn on_return(&mut self, end: Return) {
+        if end.was_long {
+            self.last_return = Some(end);
+        }
+        let keys: Vec<Key> = self.rows.keys().copied().collect();
+        for key in keys {
+            self.hold_back(key, end);
+        }
+    }
+
+    fn hold_back(&mut self, key: Key, end: Return) {
+        if self
+            .rows
+            .get(&key)
+            .is_some_and(|row| end.holds_back(row, self.cx()))
+        {
+            self.change(key, |request, cx| request.hold_back(end.at, cx));
         }
     }
 
@@ -604,20 +656,23 @@ impl State {
         // A `try_lock` on a new client may be waiting for the first connections.
         self.effects.wakes_client = true;
 
-        let Some(changes) = reports::diff(&before, nodes, *now) else {
+        let Some(changes) = reports::diff(&before, nodes) else {
             return;
         };
         self.effects.clocks_ahead.extend(changes.clocks_ahead);
 
         // Even without a new connection, a request may now be due at another time, or have failed.
-        self.update_all(|request, cx| {
+        self.update_all(|request, _| {
             for &node in &changes.reconnected {
                 request.handle_reconnect(node);
             }
-            if changes.ends_outage {
-                request.handle_return(cx);
-            }
         });
+        if let Some(end) = self
+            .outages
+            .on_connections(&changes.reconnected, self.surroundings.cx())
+        {
+            self.on_return(end);
+        }
     }
 
     /// Why a node cannot grant locks now.
@@ -682,7 +737,7 @@ impl State {
 
         let mut refused = Vec::new();
         for (&key, row) in &self.rows {
-            let is_nested = row.owner == Owner::Caller { is_nested: true };
+            let is_nested = matches!(row.owner, Owner::Caller(caller) if caller.is_nested);
             let may_finish = admits == Admits::Winners && row.request.is_winner();
             if !admits.request(is_nested) && !may_finish {
                 refused.push(key);

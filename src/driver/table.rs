@@ -14,7 +14,7 @@ use tokio::{sync::Notify, time::timeout};
 use super::{
     Key,
     batch::Batch,
-    row::{Effects, Owner, Signal},
+    row::{Caller, Effects, Owner, Signal},
     state::{Admits, State},
 };
 use crate::{
@@ -135,19 +135,18 @@ impl Table {
 
     // ---- For the owners of requests
 
-    /// Inserts a request; `None` if a shutdown refuses it. `is_nested` says that the request comes
-    /// from work under a lease, which a shutdown still serves so that the work can finish.
+    /// Inserts a request; `None` if a shutdown refuses it.
     pub(super) fn add(
         &self,
-        is_nested: bool,
+        caller: Caller,
         request: impl FnOnce(Cx<'_>) -> Request,
     ) -> Option<(Key, Arc<Signal>)> {
         self.with_fresh_state(|state| {
-            if !state.admits().request(is_nested) {
+            if !state.admits().request(caller.is_nested) {
                 return None;
             }
             let request = request(state.cx());
-            Some(state.insert(request, Owner::Caller { is_nested }))
+            Some(state.insert(request, Owner::Caller(caller)))
         })
     }
 

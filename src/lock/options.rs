@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    driver::{Entry, Table, partitions::Client},
+    driver::{Caller, Entry, Table, partitions::Client},
     error::{Error, ErrorKind},
     proto::{
         id::{HolderId, Kind, Made, is_printable},
@@ -160,7 +160,11 @@ impl Options {
         let id = HolderId::new(Rng.uuid(), &driver.id, label, self.kind, period, made);
 
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
-        Entry::new(driver, resource, self.is_nested, request)
+        let caller = Caller {
+            is_nested: self.is_nested,
+            may_wait: !self.is_no_wait(),
+        };
+        Entry::new(driver, resource, caller, request)
     }
 
     /// Lets a no-wait call wait for a new client's first connections. It would otherwise fail only

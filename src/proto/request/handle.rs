@@ -67,15 +67,16 @@ impl Request {
         self.votes[node].call_mut().ask_again();
     }
 
-    /// The client has a quorum of connections again, after an attempt to connect had failed.
-    ///
-    /// The nodes may have dropped earlier waiters whose clients are not back yet. A request that
-    /// stood in a queue therefore gives them time to return, and then finds out whether it is
-    /// outranked (F2).
-    pub(crate) fn handle_return(&mut self, cx: Cx<'_>) {
-        if self.waits() && self.progress.has_queued() {
+    /// An outage has ended at `returned_at`, and earlier waiters may not be back yet. The request gives
+    /// them time to return, and then finds out whether it is outranked (R4).
+    pub(crate) fn hold_back(&mut self, returned_at: Time, cx: Cx<'_>) {
+        // A waiter that has the votes blocks the queue. A connection that keeps breaking must not put
+        // its turn off for ever (L1).
+        let has_votes =
+            matches!(self.phase, Phase::Waiting { .. }) && self.valid_until(cx.now).is_some();
+        if !has_votes {
             let duration = RETURN_TIME + cx.timing.timeout(self.ttl);
-            self.progress.hold_back(duration, cx.now);
+            self.progress.resume_at(returned_at.plus(duration));
         }
     }
 

@@ -77,12 +77,9 @@ impl WaitProgress {
         self.checked_at = Some(now);
     }
 
-    /// Keeps the waiter from taking the lock for `duration`, so that earlier ones can return (F2).
-    pub(super) fn hold_back(&mut self, duration: Duration, now: Time) {
-        // Connections that keep breaking must not put the turn off for ever (L1).
-        if self.resumes_at.is_none_or(|resumes_at| resumes_at <= now) {
-            self.resumes_at = Some(now.plus(duration));
-        }
+    /// Keeps the waiter from taking the lock before `time`, so that earlier ones can return (F2).
+    pub(super) fn resume_at(&mut self, time: Time) {
+        self.resumes_at = Some(time);
     }
 
     /// Ends the outage if a quorum has answered commands that were sent after it began.
