@@ -6,8 +6,10 @@
 --
 -- Upholds S1, S2, S4, S11 and F4.
 
-local replies = { ARGV[1], now }
-if now > tonumber(ARGV[2]) then return replies end
+if now > tonumber(ARGV[2]) then return { ARGV[1], now } end
+
+-- The gap for the first command's reply saves growing the table.
+local replies = { ARGV[1], now, false }
 
 local commands = (#ARGV - 3) / 3
 local has_own_counters = ARGV[3] ~= 'shared'

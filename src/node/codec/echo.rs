@@ -6,26 +6,27 @@
 
 use redis::{ErrorKind, RedisResult, Value};
 
-use super::value::{digits, text};
 use crate::runtime::Rng;
 
 /// Identifies one `EVALSHA`. A call that is sent again gets a new number.
+///
+/// It is kept as the eight digits in base 64 that go on the wire, so neither side converts it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct CallNumber(pub(super) u64);
+pub(crate) struct CallNumber(pub(super) [u8; 8]);
 
 impl CallNumber {
     /// A random number. Counting would not tell apart the clients that share a supplied connection
     /// or a proxy.
     pub(in crate::node) fn draw() -> Self {
-        // The last six bytes of a uuid are all random.
+        // The six low bits of a uuid's last eight bytes are all random.
         let (_, low_half) = Rng.uuid().as_u64_pair();
-        Self(low_half & 0xffff_ffff_ffff)
+        Self(low_half.to_be_bytes().map(|byte| b'0' + byte % 64))
     }
 
     /// Returns the rest of `reply` if it begins with this number, and fails otherwise.
     pub(crate) fn accept(self, reply: Value) -> RedisResult<Value> {
         if let Value::Array(mut values) = reply
-            && values.first().and_then(text).and_then(digits) == Some(self.0)
+            && matches!(values.first(), Some(Value::BulkString(echo)) if *echo == self.0)
         {
             values.remove(0);
             return Ok(Value::Array(values));

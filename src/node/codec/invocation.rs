@@ -148,7 +148,7 @@ impl Invocation {
             call.arg(keys.len()).arg(keys);
         }
 
-        call.arg(number.0).arg(arguments);
+        call.arg(number.0.as_slice()).arg(arguments);
         call
     }
 

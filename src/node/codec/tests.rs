@@ -324,7 +324,7 @@ fn a_tag_goes_before_each_key_and_before_nothing_else() {
     let handshake = Invocation::handshake(["a", "{b}"], "channel");
     let hash = Script::Handshake.hash();
     assert_eq!(
-        words(&handshake.encode(hash, Some("{t}"), CallNumber(7))),
+        words(&handshake.encode(hash, Some("{t}"), CallNumber(*b"00000007"))),
         [
             "EVALSHA",
             hash,
@@ -332,7 +332,7 @@ fn a_tag_goes_before_each_key_and_before_nothing_else() {
             "{t}a",
             "{t}{b}",
             "{t}a:redlock-fifo:absent",
-            "7",
+            "00000007",
             "channel"
         ]
     );
