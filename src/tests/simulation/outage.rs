@@ -12,11 +12,11 @@ use tokio::{
 };
 
 use super::{
-    count::excused,
+    count::count,
     failovers::{draw_call, request_for},
     history::{Call, Kind, Ms, What},
     life::Part,
-    promises::order::{ORDER, check_behind, check_order},
+    promises::order::{check_behind, check_order},
     rng::SeededRng,
     server::resource_name,
     stage::Process,
@@ -97,7 +97,7 @@ impl Outage<'_> {
             if self.lasts > as_millis(RETURN_TIME) {
                 check_behind(world, queue, latecomer);
             } else {
-                excused(ORDER, "made in a very short outage");
+                count("not judged: a request made in a very short outage");
             }
         }
     }

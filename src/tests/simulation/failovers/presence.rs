@@ -17,7 +17,7 @@ use crate::{
     },
     testing::{network::NetworkState, server::ServerId},
     tests::simulation::{
-        history::{History, Ms, NOBODY, What},
+        history::{History, Ms, NOBODY, Out, What},
         promises::order::{DISCONNECTED, Overtaking, RESTART, UNPOLLED},
         rng::call_of,
         routes::connections,
@@ -52,11 +52,15 @@ pub(super) fn exception(history: &History, overtaking: Overtaking) -> Option<&'s
         .last();
     let since = last_votes.map_or(overtaking.at, |note| note.at) - 2 * INTERVAL;
 
+    let has_had_turn = history
+        .of(overtaking.first)
+        .any(|note| note.at <= overtaking.at && matches!(note.what, What::Counts(_)));
+
     if was_away(since) {
         Some(DISCONNECTED)
-    } else if overtaking.was_unpolled(history, since) {
+    } else if has_had_turn && overtaking.was_unpolled(history, since) {
         Some(UNPOLLED)
-    } else if overtaking.is_just_after(history) && was_away(0) {
+    } else if overtaking.is_across_restart(history) {
         Some(RESTART)
     } else {
         None
@@ -68,6 +72,8 @@ pub(super) fn exception(history: &History, overtaking: Overtaking) -> Option<&'s
 struct Presence {
     /// The session over which the call reached each node.
     sessions: Vec<Option<u64>>,
+    /// The server process that each node has last led to.
+    servers: BTreeMap<NodeIndex, Option<u64>>,
     /// While the call is away, when it counts as back.
     back_at: Option<Ms>,
     counts_votes: bool,
@@ -117,6 +123,8 @@ impl Presence {
             world.note(What::Recorded(call));
         }
 
+        self.note_new_servers(world, call, cx);
+
         let host = world.history.call(call).client;
         let sessions: Vec<_> = cx
             .nodes
@@ -133,17 +141,46 @@ impl Presence {
         let is_connected = cx.nodes.indices().filter(is_steady).count() >= table.quorum().size();
         self.sessions = sessions;
 
+        // A waiter on a new primary that is still closed is away from the old one, which may still
+        // grant. It needs no time to return when the new one opens.
         let now = world.now();
-        if !is_connected && self.back_at.replace(now + RETURN).is_none() {
+        let back_at = if is_connected {
+            cx.nodes.is_paused(cx.now).then_some(now + INTERVAL)
+        } else {
+            Some(now + RETURN)
+        };
+        if back_at.is_some() && self.back_at.is_none() {
             world.note(What::Away(call));
         }
+        self.back_at = self.back_at.max(back_at);
         if self.back_at.take_if(|back_at| *back_at <= now).is_some() {
             world.note(What::Back(call));
         }
     }
+
+    /// Notes each node that has restarted or failed over, and so may have forgotten the call.
+    fn note_new_servers(&mut self, world: &mut World, call: u16, cx: Cx<'_>) {
+        for node in cx.nodes.indices() {
+            let Ok(session) = cx.nodes.session(node) else {
+                continue;
+            };
+            let server = session.incarnation.id;
+            if self
+                .servers
+                .insert(node, server)
+                .is_some_and(|last| last != server)
+            {
+                world.note(What::Out {
+                    call,
+                    node,
+                    why: Out::Forgot,
+                });
+            }
+        }
+    }
 }
 
-/// The session over which `host` reaches `node`, if that server could grant it a lock now.
+/// The session over which `host` reaches `node`, if that server is confirmed and answers in time.
 fn working_session(
     world: &World,
     host: usize,
@@ -157,7 +194,7 @@ fn working_session(
         .misplaced_at
         .get(&host)
         .is_some_and(|at| world.now() < at + SHIFT_NOTICED);
-    if world.lives[host].is_paused() || may_be_shifted || cx.now < cx.nodes.grace_end(node) {
+    if world.lives[host].is_paused() || may_be_shifted {
         return None;
     }
 

@@ -215,21 +215,24 @@ fn judge_unused_votes(
     // may time out, and three round trips succeed.
     let waiter_ttl = settings.waiter_ttl(history.call(call).first_ttl);
     let longest = waiter_ttl + waiter_ttl / 3 + 2 * settings.node_timeout + 6 * settings.delay;
-    let is_too_long = |since: Ms| since.max(unpolled.start) + longest < unpolled.end;
+    let is_too_long = |since: Ms, until: Ms| since.max(unpolled.start) + longest < until;
 
     let granted = quorum_since(votes.values().copied(), settings.quorum)?;
-    if !is_too_long(granted) {
+    if !is_too_long(granted, unpolled.end) {
         judged("C4");
         return None;
     }
 
     // A vote is known only over a healthy route, and after an outage the turn comes later (R4).
     let wait_after_outage = as_millis(RETURN_TIME) + settings.node_timeout;
-    let known_votes = votes.iter().filter_map(|(&node, &voted)| {
-        let healthy_since = history.healthy_since(call, node, unpolled.end)?;
-        Some(voted.max(healthy_since + wait_after_outage))
-    });
-    if !quorum_since(known_votes, settings.quorum).is_some_and(is_too_long) {
+    let was_hoarded_at = |at: Ms| {
+        let known_votes = votes.iter().filter_map(|(&node, &voted)| {
+            let healthy_since = history.healthy_since(call, node, at)?;
+            Some(voted.max(healthy_since + wait_after_outage))
+        });
+        quorum_since(known_votes, settings.quorum).is_some_and(|known| is_too_long(known, at))
+    };
+    if !unpolled.clone().step_by(10).any(was_hoarded_at) {
         excused("C4", DISCONNECTED);
         return None;
     }

@@ -49,21 +49,11 @@ fn unrecorded_ticket(history: &History, call: u16) -> Option<Violation> {
 /// matters, and the time that the first call needs to return to the queue.
 fn exception(history: &History, overtaking: Overtaking) -> Option<&'static str> {
     let Overtaking { first, later, at } = overtaking;
-    let has_lost_data = |note: &Note| {
-        note.at <= at
-            && matches!(
-                note.what,
-                What::Out {
-                    why: Out::Forgot,
-                    ..
-                }
-            )
-    };
-    if overtaking.is_just_after(history) && history.of(first).any(has_lost_data) {
+    if overtaking.is_across_restart(history) {
         return Some(RESTART);
     }
 
-    // Nothing excuses passing a call that the nodes have had all along.
+    // Nothing else excuses passing a call that the nodes have had all along.
     let voted_at = oldest_vote(history, later, at);
     if stayed_on_quorum(history, first, voted_at, at) {
         return None;
@@ -73,11 +63,21 @@ fn exception(history: &History, overtaking: Overtaking) -> Option<&'static str> 
     if !was_connected(history, first, since, at) {
         return Some(DISCONNECTED);
     }
-    let has_had_turn = |note: &Note| note.at <= at && matches!(note.what, What::Votes { .. });
-    if overtaking.was_unpolled(history, since) && history.of(first).any(has_had_turn) {
+    if overtaking.was_unpolled(history, since) && has_had_turn(history, first, at) {
         return Some(UNPOLLED);
     }
     None
+}
+
+/// Whether a quorum of the nodes had voted for `call` by the time `at`.
+fn has_had_turn(history: &History, call: u16, at: Ms) -> bool {
+    let mut voters = BTreeSet::new();
+    for note in history.of(call).filter(|note| note.at <= at) {
+        if let What::Votes { node, .. } = note.what {
+            voters.insert(node);
+        }
+    }
+    voters.len() >= history.settings_of(call).quorum
 }
 
 /// When `call` got the oldest of the votes that it may count at the time `at`.

@@ -4,7 +4,7 @@
 
 use crate::tests::simulation::{
     count::{excused, judged},
-    history::{History, Ms, Pair, Violation, What},
+    history::{History, Ms, Out, Pair, Violation, What},
     world::World,
 };
 
@@ -27,10 +27,27 @@ pub(crate) struct Overtaking {
 }
 
 impl Overtaking {
-    /// Whether the later call was made so soon that a restart may give it the lower ticket.
-    pub(in crate::tests::simulation) fn is_just_after(self, history: &History) -> bool {
+    /// Whether the later call was made so soon that only the clocks order the tickets, and a server of
+    /// the first call was replaced before the later call had its own ticket.
+    pub(in crate::tests::simulation) fn is_across_restart(self, history: &History) -> bool {
+        let later = history.call(self.later);
         let recorded = history.call(self.first).recorded.unwrap();
-        history.call(self.later).asked <= recorded + JUST_AFTER + history.settings.skew
+        let is_just_after = later.asked <= recorded + JUST_AFTER + history.settings.skew;
+
+        let has_ticket_at = later.recorded.unwrap_or(self.at);
+        let mut notes = history
+            .of(self.first)
+            .filter(|note| note.at <= has_ticket_at);
+        is_just_after
+            && notes.any(|note| {
+                matches!(
+                    note.what,
+                    What::Out {
+                        why: Out::Forgot,
+                        ..
+                    }
+                )
+            })
     }
 
     /// Whether the first call was unpolled at any time from `since` until it was overtaken.
