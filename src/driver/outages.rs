@@ -95,7 +95,8 @@ impl Outages {
     /// Takes note of a call that has failed on a node's present session.
     pub(super) fn on_failure(&mut self, node: NodeIndex, cause: &Cause, cx: Cx<'_>) {
         if matches!(cause, Cause::TimedOut | Cause::Late) {
-            let interruption = self.interrupt(node, cx.now, cx);
+            let sent_at = cx.now.minus(cx.timing.node_timeout);
+            let interruption = self.interrupt(node, sent_at, cx);
             interruption.is_outage |= cx.now.since(interruption.began_at) >= LONG;
         } else if stops_all_waiters(cause) {
             // Only a call shows this, so it may have begun right after the last one.
