@@ -172,6 +172,11 @@ pub enum Down {
         is_assumed: bool,
         first: Option<Box<Cause>>,
     },
+    #[error(
+        "several addresses lead to a sentinel with the id {0:?}, which counts once (if the \
+         sentinels were started from copies of one file, delete its line `sentinel myid`)"
+    )]
+    SharedId(String),
     #[error("{}no majority of the {role}s names the same primary", lead_in(first))]
     NoMajority {
         role: Role,

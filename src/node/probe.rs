@@ -24,7 +24,7 @@ use super::{
     url::Target,
 };
 use crate::{
-    error::{Cause, WrongServer},
+    error::{Cause, Down, WrongServer},
     health::Recovery,
     proto::{
         nodes::{Nodes, Status},
@@ -210,6 +210,9 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
 
     // Behind a load balancer, two clients could each get a lock from a different server.
     expect_one_server(&endpoint, &found.run_id, context).await?;
+    if discovery.has_foreign_seed().await {
+        return Err(WrongServer::SeveralServers.into());
+    }
 
     let replicas = match &found.replication {
         Some(replication) => replication.replicas.as_slice(),
@@ -321,18 +324,34 @@ async fn attachments(session: &Session, context: &Context) -> Option<String> {
     )
 }
 
-/// Fails if further connections to `endpoint` lead to a server with another `run_id`. A connection
-/// that fails proves nothing.
+/// Fails if further connections to `endpoint` lead to a server with another `run_id`. Also fails if
+/// none of them succeeds, because clients confirm the primary over such connections.
 async fn expect_one_server(
     endpoint: &Endpoint,
     run_id: &Option<String>,
     context: &Context,
 ) -> Result<(), Cause> {
-    let trials = (0..TRIALS).map(|_| fetch_run_id(endpoint, context));
+    let mut endpoints = vec![endpoint.clone(); TRIALS];
+
+    // The quickest of a name's IP addresses would hide the others.
+    for ip in endpoint.resolved() {
+        let mut narrowed = endpoint.clone();
+        narrowed.narrow_to(*ip);
+        endpoints.push(narrowed);
+    }
+
+    let trials = endpoints
+        .iter()
+        .map(|endpoint| fetch_run_id(endpoint, context));
     let outcomes = join_all(trials).await;
 
     if outcomes.iter().flatten().any(|found| found != run_id) {
         return Err(WrongServer::SeveralServers.into());
+    }
+    if outcomes.iter().all(Result::is_err)
+        && let Some(Err(failure)) = outcomes.into_iter().next()
+    {
+        return Err(Down::Unconfirmed(Box::new(failure)).into());
     }
     Ok(())
 }

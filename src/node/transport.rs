@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     error::{Cause, Down},
-    runtime::{Owned, Rng, spawn},
+    runtime::{Owned, spawn},
     settings::Credentials,
 };
 
@@ -130,17 +130,20 @@ impl Endpoint {
         self.open_resolved(context).await
     }
 
-    /// Like [`open`](Self::open), but dials a random one of the host's IP addresses, not the one
-    /// that answers first.
-    pub(super) async fn open_any(mut self, context: &Context) -> Result<Connection, Cause> {
-        self.resolve(context).await?;
-
-        if let Self::Own { resolved, .. } = &mut self {
-            let chosen = resolved.iter().copied().min_by_key(|_| Rng.uuid());
-            *resolved = Vec::from_iter(chosen);
+    /// The IP addresses of the host; empty until it has been resolved.
+    pub(super) fn resolved(&self) -> &[SocketAddr] {
+        match self {
+            Self::Own { resolved, .. } => resolved,
+            Self::Supplied(_) => &[],
         }
+    }
 
-        self.open_resolved(context).await
+    /// Dials only `ip`, and not the address that answers first. Connecting fails if the host does not
+    /// have that address.
+    pub(super) fn narrow_to(&mut self, ip: SocketAddr) {
+        if let Self::Own { resolved, .. } = self {
+            resolved.retain(|address| *address == ip);
+        }
     }
 
     /// Like [`open`](Self::open), for an endpoint that has been resolved already.

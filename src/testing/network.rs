@@ -7,7 +7,7 @@
 //! Each connection has a task on its client's runtime, which moves the messages that are due.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     future::pending,
     io,
@@ -69,6 +69,8 @@ pub(crate) struct NetworkState {
 pub(crate) struct Host {
     /// What names resolve to here. Several servers take turns, as behind a load balancer.
     pub(crate) names: BTreeMap<String, VecDeque<ServerId>>,
+    /// The names that resolve to all their servers at once. The first server accepts first.
+    pub(crate) headless: BTreeSet<String>,
     pub(crate) dns_delay: Duration,
     /// The links to the servers. A server without an entry has a perfect link.
     pub(crate) links: BTreeMap<ServerId, Link>,
@@ -545,15 +547,20 @@ impl Transport for Interface {
         let host = &mut state.hosts[self.host];
 
         // The answer is fixed now, so a slow look-up can return a server that has been replaced.
-        let server = host.look_up(name, server_count);
+        let servers: Vec<ServerId> = match host.names.get(name) {
+            Some(servers) if host.headless.contains(name) => servers.clone().into(),
+            _ => Vec::from_iter(host.look_up(name, server_count)),
+        };
         let delay = host.dns_delay;
 
         Box::pin(async move {
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            let server = server.ok_or_else(|| io::Error::other("no such host"))?;
-            Ok(vec![address_of(server)])
+            if servers.is_empty() {
+                return Err(io::Error::other("no such host"));
+            }
+            Ok(servers.into_iter().map(address_of).collect())
         })
     }
 

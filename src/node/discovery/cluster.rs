@@ -14,7 +14,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use redis::{Value, cmd};
 
 use super::{
-    lines::{Line, Lines, Query},
+    lines::{Line, Lines, Query, has_new_line},
     poll::{Poll, View, Voter},
     slot::HashSlot,
 };
@@ -140,15 +140,7 @@ impl Cluster {
         }
 
         // Otherwise one member must tell who the shards are now.
-        let mut view = self.ask_seeds(&known).await?;
-
-        // A member that has just joined knows only some of the shards, so the primary must confirm
-        // that the cluster is really too small for a poll.
-        if !view.voter.topology.allows_poll() {
-            view = self
-                .ask_member(Role::Primary, &view.primary, &view.voter.topology)
-                .await?;
-        }
+        let view = self.ask_seeds(&known).await?;
         if !view.voter.topology.allows_poll() {
             return Ok(view);
         }
@@ -171,14 +163,15 @@ impl Cluster {
     /// The view of the first seed that replies. If none does, any `known` member may reply instead,
     /// where that is safe.
     async fn ask_seeds(&self, known: &Topology) -> Result<View<ClusterVoter>, Cause> {
-        // A seed may be a name that has moved to another member, so query it over a new connection.
-        for seed in &self.seeds {
-            self.lines.hang_up(Line::first(seed));
-        }
+        let lines = self.seed_lines();
+        let mut outcome = self.ask_anew(&lines).await;
 
-        let cause = match first_view(self.seeds.iter().map(|seed| self.ask(seed))).await {
-            Ok(view) => return Ok(view),
-            Err(cause) => cause,
+        // Dialling may have shown that a seed's name has further addresses.
+        if outcome.is_err() && has_new_line(&lines, &self.seed_lines()) {
+            outcome = self.ask_anew(&self.seed_lines()).await;
+        }
+        let Err(cause) = outcome else {
+            return outcome;
         };
 
         // Without a poll, one member's word decides. A seed that is only cut off may then still be
@@ -189,7 +182,85 @@ impl Cluster {
         }
 
         let members = known.primaries().chain(&known.replicas);
-        first_view(members.map(|member| self.ask_known(member, known))).await
+        self.first_view(members.map(|member| self.ask_known(member, known)))
+            .await
+    }
+
+    fn seed_lines(&self) -> Vec<Line<'_>> {
+        self.seeds
+            .iter()
+            .flat_map(|seed| self.lines.to(seed))
+            .collect()
+    }
+
+    /// Queries the seeds on `lines` over new connections, because a seed may be a name that has moved
+    /// to another member.
+    async fn ask_anew(&self, lines: &[Line<'_>]) -> Result<View<ClusterVoter>, Cause> {
+        for line in lines {
+            self.lines.hang_up(*line);
+        }
+        self.first_view(lines.iter().map(|line| self.ask(*line)))
+            .await
+    }
+
+    /// The first usable view from `queries`. Fails with [`Cause::ConnectionRefused`] only if all of them
+    /// fail that way, because the caller takes that as proof that all the servers have stopped.
+    ///
+    /// A member that has just joined knows only some of the shards, so the primary must confirm that
+    /// the cluster is really too small for a poll. If that primary fails, another member may know of
+    /// its successor.
+    async fn first_view<F>(
+        &self,
+        queries: impl Iterator<Item = F>,
+    ) -> Result<View<ClusterVoter>, Cause>
+    where
+        F: Future<Output = Result<View<ClusterVoter>, Cause>>,
+    {
+        let mut queries: FuturesUnordered<F> = queries.collect();
+        let mut failure = Cause::ConnectionRefused;
+        let mut asked_primaries = BTreeSet::new();
+
+        while let Some(reply) = queries.next().await {
+            let view = match reply {
+                Ok(view) if view.voter.topology.allows_poll() => return Ok(view),
+                Ok(view) => view,
+                Err(Cause::ConnectionRefused) => continue,
+                Err(error) => {
+                    failure = error;
+                    continue;
+                }
+            };
+
+            if asked_primaries.insert(view.primary.server().to_owned()) {
+                match self
+                    .ask_member(Role::Primary, &view.primary, &view.voter.topology)
+                    .await
+                {
+                    Ok(confirmed) => return Ok(confirmed),
+                    Err(error) => failure = error,
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    /// Whether one of the seeds leads to a server outside this cluster.
+    #[cfg(feature = "cli")]
+    pub(super) async fn has_foreign_seed(&self) -> bool {
+        let known = self.last_topology();
+        let is_foreign = |reply: Result<View<ClusterVoter>, Cause>| match reply {
+            Ok(view) => {
+                let ids = &view.voter.topology.member_ids;
+                !ids.is_empty() && !ids.iter().any(|id| known.member_ids.contains(id))
+            }
+            Err(cause) => cause == error::unknown("cluster|slots"),
+        };
+
+        let queries = self.seed_lines().into_iter().map(|line| self.ask(line));
+        futures::future::join_all(queries)
+            .await
+            .into_iter()
+            .any(is_foreign)
     }
 
     /// Like [`ask_known`](Self::ask_known), but an error names the member and its `role`.
@@ -211,7 +282,7 @@ impl Cluster {
         address: &Address,
         topology: &Topology,
     ) -> Result<View<ClusterVoter>, Cause> {
-        let view = self.ask(address).await?;
+        let view = self.ask(Line::first(address)).await?;
 
         let member_ids = &topology.member_ids;
         if !member_ids.is_empty() && !member_ids.contains(&view.voter.id) {
@@ -221,9 +292,8 @@ impl Cluster {
         Ok(view)
     }
 
-    /// The view of the member at `address`. After a failure, this hangs up.
-    async fn ask(&self, address: &Address) -> Result<View<ClusterVoter>, Cause> {
-        let line = Line::first(address);
+    /// The view of the member on `line`. After a failure, this hangs up.
+    async fn ask(&self, line: Line<'_>) -> Result<View<ClusterVoter>, Cause> {
         let reply = self.query(line).await;
         if reply.is_err() {
             self.lines.hang_up(line);
@@ -265,26 +335,6 @@ impl Cluster {
             voter,
         })
     }
-}
-
-/// The view of the first of `queries` that succeeds. Fails with [`Cause::ConnectionRefused`] only
-/// if all of them fail that way, because the caller takes that as proof that all the servers have
-/// stopped.
-async fn first_view<F>(queries: impl Iterator<Item = F>) -> Result<View<ClusterVoter>, Cause>
-where
-    F: Future<Output = Result<View<ClusterVoter>, Cause>>,
-{
-    let mut queries: FuturesUnordered<F> = queries.collect();
-
-    let mut failure = Cause::ConnectionRefused;
-    while let Some(reply) = queries.next().await {
-        match reply {
-            Ok(view) => return Ok(view),
-            Err(Cause::ConnectionRefused) => {}
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
 }
 
 /// The member that a reply to `CLUSTER SLOTS` came from. The addresses in the reply depend on it.

@@ -1,10 +1,13 @@
 //! The connections to sentinels and to the members of a cluster, which are kept between look-ups.
 //! These servers are called *voters*, because they vote on who the primary is.
 //!
-//! One address may lead to several sentinels, so it can have several connections: its *lines*.
+//! One address may lead to several sentinels, so it can have several connections: its *lines*. A
+//! host name with several IP addresses gets a line for each, so that a silent one hides no other.
+//! Lines decide only where the client dials. Voters are counted by their ids.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::{Arc, Mutex},
 };
 
@@ -38,6 +41,7 @@ type PendingConnection = Shared<BoxFuture<'static, Result<Connection, Cause>>>;
 pub(in crate::node) struct LineId {
     node: NodeIndex,
     server: String,
+    ip: Option<SocketAddr>,
     number: usize,
 }
 
@@ -45,13 +49,24 @@ pub(in crate::node) struct LineId {
 #[derive(Clone, Copy)]
 pub(super) struct Line<'a> {
     pub(super) address: &'a Address,
-    /// Counts the lines to this address, from 0.
+    /// One of the host's IP addresses; `None` for whichever answers first.
+    pub(super) ip: Option<SocketAddr>,
+    /// Counts the lines to the same place, from 0.
     pub(super) number: usize,
 }
 
 impl<'a> Line<'a> {
     pub(super) fn first(address: &'a Address) -> Self {
-        Self { address, number: 0 }
+        Self {
+            address,
+            ip: None,
+            number: 0,
+        }
+    }
+
+    /// Where the line leads.
+    pub(super) fn destination(self) -> (&'a str, Option<SocketAddr>) {
+        (self.address.server(), self.ip)
     }
 }
 
@@ -66,6 +81,8 @@ pub(super) struct Query {
 pub(super) struct Lines {
     context: Context,
     connections: VoterConnections,
+    /// The IP addresses that each host had when it was last dialled.
+    resolved: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
 }
 
 impl Lines {
@@ -73,7 +90,35 @@ impl Lines {
         Self {
             context: context.clone(),
             connections: connections.clone(),
+            resolved: Arc::default(),
         }
+    }
+
+    /// One line for each server that `address` is known to stand for. Each dial brings that knowledge
+    /// up to date.
+    pub(super) fn to<'a>(&self, address: &'a Address) -> Vec<Line<'a>> {
+        let server = address.server();
+        let mut ips = match lock(&self.resolved).get(server) {
+            Some(resolved) if are_several_hosts(resolved) => {
+                resolved.iter().copied().map(Some).collect()
+            }
+            _ => BTreeSet::from([None]),
+        };
+
+        // DNS may list only some addresses at a time, so a line to an IP address stays until it fails.
+        let is_to_host = |id: &LineId| id.node == self.context.index && id.server == server;
+        let mut connections = lock(&self.connections);
+        let open = connections.keys().filter(|id| is_to_host(id));
+        ips.extend(open.map(|id| id.ip).filter(Option::is_some));
+        connections.retain(|id, _| !is_to_host(id) || ips.contains(&id.ip));
+
+        ips.into_iter()
+            .map(|ip| Line {
+                address,
+                ip,
+                number: 0,
+            })
+            .collect()
     }
 
     /// Sends `queries` over `line` in one round trip, and dials first if necessary. Each query can
@@ -136,17 +181,21 @@ impl Lines {
 
     /// Starts to open a connection for `line`.
     fn dial(&self, line: Line<'_>) -> PendingConnection {
-        let endpoint = Endpoint::at(line.address.clone());
+        let mut endpoint = Endpoint::at(line.address.clone());
         let context = self.context.clone();
+        let resolved = self.resolved.clone();
+        let LineId { server, ip, .. } = self.id(line);
 
-        // Further lines are meant to reach other sentinels, so they dial a random IP address of
-        // the host instead of the quickest.
-        let attempt = if line.number == 0 {
-            async move { endpoint.open(&context).await }.boxed()
-        } else {
-            async move { endpoint.open_any(&context).await }.boxed()
+        // The name is resolved for each dial, because an old IP address may have passed to a stranger.
+        let attempt = async move {
+            endpoint.resolve(&context).await?;
+            lock(&resolved).insert(server, endpoint.resolved().to_vec());
+            if let Some(ip) = ip {
+                endpoint.narrow_to(ip);
+            }
+            endpoint.open_resolved(&context).await
         };
-        let pending = attempt.shared();
+        let pending = attempt.boxed().shared();
 
         // A look-up stops at a majority, so a task of its own finishes the attempt. The slowest
         // server would otherwise be dialled anew each time.
@@ -158,7 +207,20 @@ impl Lines {
         LineId {
             node: self.context.index,
             server: line.address.server().to_owned(),
+            ip: line.ip,
             number: line.number,
         }
     }
+}
+
+/// Whether `now` has a line to a place that `before` lacked, so that another attempt may help.
+pub(super) fn has_new_line(before: &[Line<'_>], now: &[Line<'_>]) -> bool {
+    let tried: BTreeSet<_> = before.iter().map(|line| line.destination()).collect();
+    now.iter().any(|line| !tried.contains(&line.destination()))
+}
+
+/// Whether these IP addresses may be of several hosts. One host often has one of each version.
+fn are_several_hosts(ips: &[SocketAddr]) -> bool {
+    let ipv4_count = ips.iter().filter(|ip| ip.is_ipv4()).count();
+    ipv4_count > 1 || ips.len() - ipv4_count > 1
 }

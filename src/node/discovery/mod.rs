@@ -163,6 +163,15 @@ impl Discovery {
         self.cluster().map_or(0, Cluster::shard_count)
     }
 
+    /// Whether the node is in a cluster, and its URL also leads to a server outside that cluster.
+    #[cfg(feature = "cli")]
+    pub(super) async fn has_foreign_seed(&self) -> bool {
+        match self.cluster() {
+            Some(cluster) => cluster.has_foreign_seed().await,
+            None => false,
+        }
+    }
+
     /// What all sentinels of the node say, if it has any.
     #[cfg(feature = "cli")]
     pub(super) async fn survey(&self) -> Option<Sentinels> {

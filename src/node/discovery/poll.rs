@@ -86,7 +86,6 @@ impl<V: Voter> Poll<V> {
         &self.repeats
     }
 
-    #[cfg(feature = "cli")]
     pub(super) fn failures(&self) -> &[Cause] {
         &self.failures
     }

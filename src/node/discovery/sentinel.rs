@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use redis::{Value, cmd};
 
 use super::{
-    lines::{Line, Lines, Query},
+    lines::{Line, Lines, Query, has_new_line},
     poll::{Poll, View, Voter},
 };
 use crate::{
@@ -91,7 +91,8 @@ impl SentinelGroup {
 
         for _ in 0..ROUNDS {
             let lines_per_address = self.lines_per_address.load(Ordering::Relaxed);
-            let queries = self.each_line(lines_per_address).map(|line| self.ask(line));
+            let lines = self.each_line(lines_per_address);
+            let queries = lines.iter().map(|line| self.ask(*line));
             poll = Poll::new(self.least);
             let majority = poll.majority(queries).await;
 
@@ -103,7 +104,7 @@ impl SentinelGroup {
                 }
             } else {
                 let may_reach_others = self.renew_lines(&poll, lines_per_address);
-                if !may_reach_others {
+                if !may_reach_others && !has_new_line(&lines, &self.each_line(1)) {
                     break;
                 }
             }
@@ -112,12 +113,16 @@ impl SentinelGroup {
         Err(self.failure(&poll))
     }
 
-    /// The first `lines_per_address` lines to each address.
-    pub(super) fn each_line(&self, lines_per_address: usize) -> impl Iterator<Item = Line<'_>> {
-        (0..lines_per_address).flat_map(|number| {
-            let addresses = self.addresses.iter();
-            addresses.map(move |address| Line { address, number })
-        })
+    /// About `lines_per_address` lines to each address, but at least one to each of its IP addresses.
+    pub(super) fn each_line(&self, lines_per_address: usize) -> Vec<Line<'_>> {
+        let mut lines = Vec::new();
+        for address in &self.addresses {
+            let firsts = self.lines.to(address);
+            for number in 0..(lines_per_address / firsts.len()).max(1) {
+                lines.extend(firsts.iter().map(|first| Line { number, ..*first }));
+            }
+        }
+        lines
     }
 
     /// Prepares the lines for the next poll, after `poll` has found no majority with
@@ -145,6 +150,10 @@ impl SentinelGroup {
         if reached >= Quorum::of(known).size() {
             let role = Role::Sentinel;
             return poll.failure(|first| Down::NoMajority { role, first });
+        }
+
+        if let Some(cause) = shared_id(poll) {
+            return cause;
         }
 
         // The advice differs if the number comes from the URL, and no sentinel has reported more.
@@ -244,6 +253,21 @@ impl SentinelGroup {
             query(&["myid"], "sentinel|myid"),
         ]
     }
+}
+
+/// The error for a poll that lacks sentinels because different addresses have given the same id.
+pub(super) fn shared_id(poll: &Poll<Sentinel<'_>>) -> Option<Cause> {
+    if !poll.failures().is_empty() {
+        return None;
+    }
+
+    let has_twin = |one: &&Sentinel<'_>| {
+        poll.views().any(|other| {
+            other.voter.id == one.id && other.voter.line.destination() != one.line.destination()
+        })
+    };
+    let twin = poll.repeats().iter().find(has_twin)?;
+    Some(Down::SharedId(twin.id.clone()).into())
 }
 
 /// A number that every reply to `SENTINEL MASTER` has.

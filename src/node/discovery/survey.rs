@@ -8,7 +8,7 @@ use redis::cmd;
 use super::{
     lines::Line,
     poll::Poll,
-    sentinel::{MOST_LINES, Sentinel, SentinelGroup},
+    sentinel::{MOST_LINES, Sentinel, SentinelGroup, shared_id},
 };
 use crate::error::Cause;
 
@@ -41,6 +41,11 @@ pub(super) async fn survey(group: &SentinelGroup) -> Sentinels {
     let checks = poll.views().map(|view| has_quorum(group, view.voter.line));
     let checks = join_all(checks).await;
 
+    let mut failures = poll.failures().to_vec();
+    if poll.views().len() < poll.voter_count() {
+        failures.extend(shared_id(&poll));
+    }
+
     Sentinels {
         reached: poll.views().len(),
         known: poll.voter_count(),
@@ -49,7 +54,7 @@ pub(super) async fn survey(group: &SentinelGroup) -> Sentinels {
         down_after: Duration::from_millis(down_after.unwrap_or(0)),
         without_quorum: checks.iter().filter(|check| **check == Some(false)).count(),
         is_quorum_checked: checks.iter().all(Option::is_some),
-        failures: poll.failures().to_vec(),
+        failures,
     }
 }
 
@@ -57,7 +62,7 @@ pub(super) async fn survey(group: &SentinelGroup) -> Sentinels {
 async fn poll_all(group: &SentinelGroup) -> Poll<Sentinel<'_>> {
     let mut poll = Poll::new(group.least);
 
-    let queries = group.each_line(1).map(|line| group.ask(line));
+    let queries = group.each_line(1).into_iter().map(|line| group.ask(line));
     for reply in join_all(queries).await {
         poll.add(reply);
     }
@@ -69,7 +74,10 @@ async fn poll_all(group: &SentinelGroup) -> Poll<Sentinel<'_>> {
 
     // An address may lead to several sentinels, so further lines may reach the missing ones. Their
     // failures are dropped, so that no address is reported twice.
-    let queries = group.each_line(MOST_LINES).map(|line| group.ask(line));
+    let queries = group
+        .each_line(MOST_LINES)
+        .into_iter()
+        .map(|line| group.ask(line));
     for view in join_all(queries).await.into_iter().flatten() {
         poll.add(Ok(view));
     }

@@ -9,6 +9,7 @@ mod hostile;
 mod idle;
 mod links;
 mod misplaced;
+mod names;
 mod outages;
 mod reconnects;
 mod services;

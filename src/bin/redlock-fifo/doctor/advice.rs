@@ -32,6 +32,7 @@ pub(super) fn unusable(cause: &Cause, report: &mut Report) {
 pub(super) fn for_sentinel(cause: &Cause) -> &'static str {
     match cause {
         Cause::WrongServer(problem) => for_wrong_server(problem.root()).text,
+        Cause::Down(down @ Down::SharedId(_)) => for_outage(down).text,
         _ => "Bring the sentinel back; clients need a majority of the sentinels.",
     }
 }
@@ -68,6 +69,11 @@ fn for_wrong_server(problem: &WrongServer) -> Advice {
         WrongServer::MissingRights(_) => Advice {
             check: "rights",
             text: "Allow it with ACL SETUSER. The manual's page \"Deploying\" lists all commands.",
+        },
+        WrongServer::SeveralServers => Advice {
+            check: "server",
+            text: "Use a name that leads only to your Redis. Clients that reach different servers \
+                   can hold a lock together.",
         },
         WrongServer::Tls(_) => Advice {
             check: "tls",
@@ -145,6 +151,10 @@ fn for_outage(down: &Down) -> Advice {
             check: "sentinel",
             text: "Check that the URL leads to all sentinels, and that a majority of them is \
                    running and names the present primary.",
+        },
+        Down::SharedId(_) => Advice {
+            check: "sentinel",
+            text: "Give each sentinel an id of its own, and then run SENTINEL RESET on each.",
         },
         Down::SlotNotServed | Down::NoMajority { .. } => CLUSTER,
         Down::At {

@@ -63,6 +63,7 @@ const USUAL: Setup = Setup {
     replicas: 2,
     sentinels: 3,
     has_one_name: false,
+    is_headless: false,
     partitions: 1,
     grace: 6000,
     lag: LONGEST_LAG,

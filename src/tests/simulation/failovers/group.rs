@@ -728,6 +728,9 @@ fn name_sentinels(state: &mut NetworkState, setup: Setup) -> String {
 
     let names = &mut state.hosts[0].names;
     names.insert(SENTINELS_NAME.to_owned(), sentinels.collect());
+    if setup.is_headless {
+        state.hosts[0].headless.insert(SENTINELS_NAME.to_owned());
+    }
 
     // One name does not tell a client how many sentinels make a majority.
     let url = format!("redis+sentinel://{SENTINELS_NAME}/{SERVICE}");

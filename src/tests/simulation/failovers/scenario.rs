@@ -133,6 +133,7 @@ impl Scenario {
             replicas: rng.pick(&[1, 2, 2]),
             sentinels: rng.pick(&[3, 3, 5]),
             has_one_name: rng.is(50),
+            is_headless: rng.is(50),
             partitions: self.draw_partitions(rng),
             grace,
             lag: rng.pick(&[500, LONGEST_LAG, LONGEST_LAG]),

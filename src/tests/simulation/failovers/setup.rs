@@ -31,6 +31,8 @@ pub(super) struct Setup {
     pub(super) sentinels: usize,
     /// Whether the clients know all sentinels by one host name.
     pub(super) has_one_name: bool,
+    /// Whether that name has an address for each sentinel, instead of one for all.
+    pub(super) is_headless: bool,
     pub(super) partitions: usize,
     /// `restart_grace`.
     pub(super) grace: Ms,

@@ -29,7 +29,7 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     let sim = stage.sim.clone();
     let group = stage.group.clone();
     match stage.setup.topology {
-        Some(Topology::Sentinel) if stage.rng.is(50) => {
+        Some(Topology::Sentinel) if stage.rng.is(70) => {
             sim.with(|world| group.strand(world, HOLDER, 60_000));
         }
         Some(Topology::Cluster) if stage.rng.is(50) => {

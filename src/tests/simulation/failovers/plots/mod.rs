@@ -58,6 +58,7 @@ pub(super) fn draw_setup(rng: &mut SeededRng) -> Setup {
         replicas: SERVERS - 1,
         sentinels: 3,
         has_one_name: false,
+        is_headless: false,
         partitions: 1,
         grace: TICKS_PER_GRACE * tick,
         lag: 3 * tick,
