@@ -73,6 +73,10 @@ pub(super) fn no_connection(error: &RedisError) -> Cause {
         return Cause::ConnectionRefused;
     }
 
+    if is_forbidden(error) && error.to_string().contains("'select'") {
+        return lacking("select");
+    }
+
     // The operating system's text is about an address and never contains the login, so it is safe
     // to show. A connection that the server has closed gets a more helpful message below.
     if error.is_io_error() && !is_closed(error) {
@@ -119,6 +123,21 @@ pub(super) fn unknown(command: &str) -> Cause {
             "the server, or a proxy in front of it, does not support `{command}`"
         )),
     }
+}
+
+/// Whether the server refuses `AUTH` only because it has no password.
+pub(super) fn has_no_password(error: &RedisError) -> bool {
+    error
+        .detail()
+        .is_some_and(|detail| detail.contains("without any password configured"))
+}
+
+/// The error for a failed `AUTH`. Some proxies report a wrong password as a plain `ERR`.
+pub(super) fn in_login(error: RedisError) -> RedisError {
+    if error.code() == Some("ERR") && !is_full(&error) {
+        return (ErrorKind::AuthenticationFailed, "the password was refused").into();
+    }
+    error
 }
 
 /// Whether the user is denied the command itself, rather than a key or channel.

@@ -6,6 +6,7 @@ use redis::{
     AsyncConnectionConfig, Cmd, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
     RedisConnectionInfo, RedisResult, Value,
     aio::{ConnectionManager, MultiplexedConnection, SendError},
+    cmd,
 };
 use tokio::time::timeout;
 
@@ -451,14 +452,49 @@ async fn log_in(
         config = config.set_push_sender(on_push);
         protocol = ProtocolVersion::RESP3;
     }
-    let login = login.set_protocol(protocol);
+    // redis-rs hides why the short form of `AUTH` has failed, so `authenticate` sends that itself.
+    let is_short = protocol == ProtocolVersion::RESP2 && login.username().is_none();
+    let short_password = login.password().filter(|_| is_short);
+    let setup = match short_password {
+        Some(_) => RedisConnectionInfo::default().set_skip_set_lib_name(),
+        None => login.clone(),
+    };
+    let setup = setup.set_protocol(protocol);
 
     let (multiplexed, task) =
-        MultiplexedConnection::new_with_config(&login, stream?, config).await?;
+        MultiplexedConnection::new_with_config(&setup, stream?, config).await?;
     let task = Arc::new(Owned(spawn(task)));
-    Ok(Connection::Own {
+    let connection = Connection::Own {
         multiplexed,
         tag,
         task,
-    })
+    };
+
+    if let Some(password) = short_password {
+        authenticate(&connection, password, login.db()).await?;
+    }
+    Ok(connection)
+}
+
+/// Logs in with only a password, which is all that some proxies accept, and selects the database.
+///
+/// A server without a password refuses that form, but accepts any password for the user `default`.
+/// That is how `HELLO` logs in, so a login that works for a session must work here too.
+async fn authenticate(connection: &Connection, password: &str, db: i64) -> RedisResult<()> {
+    let mut commands = vec![cmd("AUTH").arg(password).clone()];
+    if db != 0 {
+        commands.push(cmd("SELECT").arg(db).clone());
+    }
+    let mut replies = connection.requests(commands).await?.into_iter();
+
+    let mut login = replies.next().unwrap_or(Ok(Value::Nil));
+    if login.as_ref().is_err_and(error::has_no_password) {
+        login = connection
+            .request(cmd("AUTH").arg("default").arg(password))
+            .await;
+    }
+    login.map_err(error::in_login)?;
+
+    replies.next().transpose()?;
+    Ok(())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::Value;
 use redlock_fifo::LockGuard;
-use test_support::{TIMEOUT, connect, proxy::Proxy, sentinel::Group, soon, unhurried};
+use test_support::{Server, TIMEOUT, connect, proxy::Proxy, sentinel::Group, soon, unhurried};
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(3);
@@ -68,4 +68,34 @@ async fn l6_a_lease_survives_a_primary_without_memory() {
     // After this time, the primary's replies count only if it has stored a confirmation while full.
     sleep(TTL).await;
     assert_kept(&guard).await;
+}
+
+/// The first lock comes after a primary lease, so look-ups must have worked by then.
+#[tokio::test]
+async fn l1_clients_may_get_a_first_password_before_their_server() {
+    let [primary, replica] =
+        [(); 2].map(|()| Server::start_tcp(&["--repl-diskless-sync-delay", "0"]));
+    replica.follow(&primary).await;
+
+    let lock_in_each_protocol = async || {
+        for protocol in ["resp3", "resp2"] {
+            let url = format!(
+                "redis://:secret@{}/1?protocol={protocol}",
+                primary.address()
+            );
+            let builder = unhurried()
+                .nodes(url)
+                .restart_grace(TTL)
+                .address_lag(Duration::ZERO);
+            let redlock = connect(builder).await;
+            let guard = soon("a lock", redlock.lock("r", TTL)).await.unwrap();
+            guard.release().await.unwrap();
+        }
+    };
+
+    lock_in_each_protocol().await;
+    assert!(primary.keys().is_empty(), "the database was not selected");
+
+    primary.run("CONFIG SET requirepass secret");
+    lock_in_each_protocol().await;
 }
