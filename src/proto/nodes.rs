@@ -53,7 +53,7 @@ pub(crate) struct Takeover {
 pub(crate) struct TermInfo {
     /// The session over which the client joined the term.
     pub(crate) first_session: u64,
-    /// A successor would have all writes that were confirmed before this time.
+    /// The present replicas have all writes that were confirmed before this time.
     pub(crate) replicated: Time,
     /// When a replica last left or fell silent, at the latest. `replicated` stops waiting for that
     /// replica, although it may be promoted with the votes of earlier requests.

@@ -61,7 +61,10 @@ pub(crate) struct Member {
     vouch_at: Option<Time>,
     leave_at: Option<Time>,
 
+    /// Which writes any successor would have (R15).
     acknowledgements: Acknowledgements,
+    /// Which writes the present replicas have, even if one that has left may be the successor (R16).
+    release_acknowledgements: Acknowledgements,
     /// See [`TermInfo::replica_lost`].
     replica_lost_at: Time,
 }
@@ -167,6 +170,7 @@ impl Member {
             vouch_at: None,
             leave_at: None,
             acknowledgements: Acknowledgements::default(),
+            release_acknowledgements: Acknowledgements::default(),
             replica_lost_at: Time::ORIGIN,
         }
     }
@@ -221,7 +225,7 @@ impl Member {
     pub(super) fn state(&self, server: &Server) -> TermState {
         let info = TermInfo {
             first_session: self.first_session,
-            replicated: self.acknowledgements.replicated_until(),
+            replicated: self.release_acknowledgements.replicated_until(),
             replica_lost: self.replica_lost_at,
         };
         // Within one `entry_ttl`, each older member either vouches for this one, or its entry
@@ -511,7 +515,7 @@ impl Member {
     /// `confirmed_at` is when the server was last found to be the primary.
     ///
     /// Returns a time in the past: every write confirmed before it survives a failover. So a
-    /// `min_hold` written before that time is safe, and releases from before it need no repeating.
+    /// `min_hold` written before that time is safe.
     pub(super) fn note_progress(
         &mut self,
         sent_at: Time,
@@ -534,6 +538,10 @@ impl Member {
         // replica that has left may have keys whose releases it never got.
         let replica_lost_at = progress.settles_at.minus(server.timing.unsettled);
         self.replica_lost_at = self.replica_lost_at.max(replica_lost_at);
+
+        // Releases wait for no look-up, or they would fill their buffer in every rollout. Those that a
+        // lost replica may need are kept because of `replica_lost_at`.
+        self.release_acknowledgements.note(progress, Time::NEVER);
 
         self.acknowledgements.note(progress, confirmed_at);
         self.acknowledgements.replicated_until()
