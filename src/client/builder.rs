@@ -199,8 +199,10 @@ impl Builder {
     /// How long one node may take to reply, at least 10 ms. Raise it for distant or overloaded
     /// servers. The timeout is capped at about a third of a request's ttl.
     ///
-    /// Defaults to 500 ms, because that is far above any healthy round trip. The client does not
-    /// wait for a slow node when the others make a quorum.
+    /// Defaults to 500 ms, because that is far above any healthy round trip. Locks stop while replies
+    /// take longer. A higher value bears with a slow server, but notices a dead one later: at 2 s, the
+    /// pause after the loss of a machine grows from about 9 s to 11 s. The client does not wait for a
+    /// slow node when the others make a quorum.
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
         self.settings.timing.node_timeout = timeout;
         self

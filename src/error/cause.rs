@@ -78,6 +78,16 @@ impl Cause {
         down.underlying().map_or(self, Self::root)
     }
 
+    /// The message, followed by the time limit and its setting if the server was too slow.
+    pub(crate) fn explain(&self, node_timeout: Duration) -> String {
+        match self.root() {
+            Self::TimedOut | Self::Late | Self::Down(Down::Ended(SessionEnd::Silent)) => {
+                format!("{self} (node_timeout is {node_timeout:?}; raise it for a slow server)")
+            }
+            _ => self.to_string(),
+        }
+    }
+
     /// Whether the server reports that its keys have moved to another server.
     pub(crate) fn is_deposed(&self) -> bool {
         matches!(self, Self::Refused { code, .. } if code == "READONLY" || code == "MOVED")
@@ -132,6 +142,11 @@ pub enum Down {
     #[cfg_attr(not(feature = "tls"), allow(dead_code))]
     #[error("the server does not answer the TLS handshake (if this port has no TLS, use redis://)")]
     NoTlsReply,
+    #[error("the server requires a client certificate (set tls_client_pem)")]
+    NoClientCertificate,
+    /// A new client without TLS has timed out. Some TLS ports ignore plain text.
+    #[error("the port may be blocked, or expect TLS (rediss://): {0}")]
+    NeverReplied(Box<Cause>),
     /// The test push of a handshake has shifted the replies (Valkey issue 4231).
     #[error("the server sends a notification as if it were a reply")]
     TornPush,
@@ -188,7 +203,10 @@ impl Down {
     /// The failure that has caused this one, if there is one.
     pub fn underlying(&self) -> Option<&Cause> {
         match self {
-            Self::Failed(cause) | Self::At { cause, .. } | Self::Unconfirmed(cause) => Some(cause),
+            Self::Failed(cause)
+            | Self::At { cause, .. }
+            | Self::Unconfirmed(cause)
+            | Self::NeverReplied(cause) => Some(cause),
             Self::TooFewSentinels { first, .. } | Self::NoMajority { first, .. } => {
                 first.as_deref()
             }

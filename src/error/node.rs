@@ -27,17 +27,19 @@ use super::cause::{Cause, WrongServer};
 /// # }
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
-#[error("{cause}")]
+#[error("{}", cause.explain(*node_timeout))]
 pub struct NodeError {
     node: Box<str>,
     pub(crate) cause: Cause,
+    node_timeout: Duration,
 }
 
 impl NodeError {
-    pub(crate) fn new(node: &str, cause: Cause) -> Self {
+    pub(crate) fn new(node: &str, cause: Cause, node_timeout: Duration) -> Self {
         Self {
             node: node.into(),
             cause,
+            node_timeout,
         }
     }
 

@@ -79,7 +79,7 @@ pub(super) fn no_connection(error: &RedisError) -> Cause {
 
     // The operating system's text is about an address and never contains the login, so it is safe
     // to show. A connection that the server has closed gets a more helpful message below.
-    if error.is_io_error() && !is_closed(error) {
+    if error.is_io_error() && !is_closed(error) && !wants_certificate(error) {
         return Down::Io(error.to_string()).into();
     }
 
@@ -103,6 +103,10 @@ pub(super) fn required(reply: RedisResult<Value>, command: &str) -> Result<Value
 
 /// Like [`failure`], but a garbled reply in a handshake means that the server is not Redis.
 pub(super) fn in_handshake(error: &RedisError) -> Cause {
+    if wants_certificate(error) {
+        return Down::NoClientCertificate.into();
+    }
+
     match failure(error) {
         Cause::Garbled => not_redis(),
         Cause::Broken => Down::Closed.into(),
@@ -228,6 +232,11 @@ fn refusal(code: &str, detail: &str) -> Cause {
 /// Whether the server has reached its limit of clients.
 fn is_full(error: &RedisError) -> bool {
     error.to_string().contains("max number of clients")
+}
+
+/// Whether the server has sent the TLS alert for a missing client certificate.
+fn wants_certificate(error: &RedisError) -> bool {
+    error.to_string().contains("CertificateRequired")
 }
 
 /// Whether the server accepted the connection, and then closed it.

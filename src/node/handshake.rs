@@ -496,8 +496,9 @@ pub(crate) fn connection_name(settings: &Settings, mut nodes: Vec<String>) -> St
     let cold_start = u8::from(settings.timing.wait_after_cold_start != Some(false));
     let lag = settings.address_lag.as_millis();
     let partitions = settings.partitions;
+    let drift = settings.timing.clock_drift_factor;
 
-    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold_start}:{lag}:{partitions}")
+    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold_start}:{lag}:{partitions}:{drift}")
 }
 
 #[cfg(test)]
@@ -510,7 +511,7 @@ mod tests {
         let connection_name = connection_name(&Settings::default(), vec!["foobar".to_owned()]);
         assert_eq!(
             connection_name,
-            "redlock-fifo:cbf29ce4:85944171:30000:1:5000:1"
+            "redlock-fifo:cbf29ce4:85944171:30000:1:5000:1:0.01"
         );
     }
 }

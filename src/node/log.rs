@@ -21,6 +21,7 @@ const MOST_CAUSES: usize = 8;
 /// What has already been logged about one node.
 pub(super) struct NodeLog {
     name: Arc<str>,
+    node_timeout: Duration,
     /// When the current outage began.
     down_since: Option<Time>,
     /// The causes that were logged for the current outage.
@@ -45,10 +46,11 @@ struct Warnings {
 }
 
 impl NodeLog {
-    pub(super) fn new(name: Arc<str>) -> Self {
+    pub(super) fn new(name: Arc<str>, node_timeout: Duration) -> Self {
         telemetry::node_known(&name);
         Self {
             name,
+            node_timeout,
             down_since: None,
             causes: Vec::new(),
             has_warned: Warnings::default(),
@@ -133,7 +135,8 @@ impl NodeLog {
 
         // If a server has got a replica, the client only reconnects to join a term.
         let is_news = is_worth_a_warning(short_lived) && end != SessionEnd::Replicated;
-        telemetry::node_lost(&self.name, end, short_lived, is_news);
+        let cause = Cause::from(end).explain(self.node_timeout);
+        telemetry::node_lost(&self.name, &cause, short_lived, is_news);
     }
 
     /// Logs a failed connection attempt, and warns once for each cause in an outage.
@@ -143,7 +146,7 @@ impl NodeLog {
 
         match error {
             Cause::WrongServer(problem) if is_news => telemetry::not_a_node(&self.name, problem),
-            _ => telemetry::not_reachable(&self.name, error, is_news),
+            _ => telemetry::not_reachable(&self.name, &error.explain(self.node_timeout), is_news),
         }
         if is_news {
             self.causes.push(error.clone());

@@ -261,7 +261,7 @@ impl Session {
         let received = self.clock.now();
         self.liveness.heard(received);
 
-        if let Ok(time) = replies.next()? {
+        if let Ok(time) = self.required(replies.next()?, "time") {
             let millis = self.expect_shape(codec::time(&time)).ok()?;
             self.learn_clock(millis, sent, received);
         }
@@ -272,7 +272,7 @@ impl Session {
         }
         *lock(&self.refusal) = refusal;
 
-        replies.next().and_then(Result::ok)
+        self.required(replies.next()?, "info").ok()
     }
 
     /// Sends the `commands` of a heartbeat. If no replies come, records that and returns `None`.
@@ -307,6 +307,23 @@ impl Session {
     }
 
     // ---- What a call shows of the server
+
+    /// Takes the reply to a plain `command` that locks need. If the user has lost the right to it,
+    /// this ends the session, so that the next handshake reports that.
+    pub(super) fn required(
+        &self,
+        reply: RedisResult<Value>,
+        command: &str,
+    ) -> Result<Value, Cause> {
+        match reply {
+            Ok(value) => Ok(value),
+            Err(error) if error::is_forbidden(&error) => {
+                self.liveness.lose(SessionEnd::Unusable);
+                Err(error::lacking(command))
+            }
+            Err(error) => Err(error::failure(&error)),
+        }
+    }
 
     /// Takes the `parsed` reply to a plain command, and ends the session if that had the wrong shape.
     /// It may be another command's reply, so the later ones may be shifted too.

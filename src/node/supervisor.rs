@@ -48,6 +48,7 @@ pub(crate) struct Node {
     /// See [`Leaving`].
     leaving: watch::Sender<Option<u64>>,
     is_member: watch::Receiver<bool>,
+    node_timeout: Duration,
     _supervisor: Owned,
 }
 
@@ -77,6 +78,7 @@ impl Node {
             name += &format!(" (partition {})", context.partition);
         }
         let name: Arc<str> = name.into();
+        let node_timeout = context.settings.timing.node_timeout;
 
         let initial_state = NodeState::connecting(Down::Connecting.into());
         let (state_sender, state) = watch::channel(initial_state);
@@ -101,6 +103,7 @@ impl Node {
             state,
             leaving,
             is_member,
+            node_timeout,
             _supervisor: Owned(task),
         }
     }
@@ -117,7 +120,7 @@ impl Node {
 
     /// The public form of one of this node's failures.
     pub(crate) fn error(&self, cause: Cause) -> NodeError {
-        NodeError::new(&self.name, cause)
+        NodeError::new(&self.name, cause, self.node_timeout)
     }
 
     /// The state of the connection. The supervisor also reports each change to the driver.
@@ -306,7 +309,7 @@ impl Supervisor {
     /// shut down and its entry as a member is removed.
     async fn run(mut self) {
         let clock = self.context.clock;
-        let mut log = NodeLog::new(self.name.clone());
+        let mut log = NodeLog::new(self.name.clone(), self.context.settings.timing.node_timeout);
         let mut backoff = Backoff::new(clock.now());
         // The membership outlives a session, so that the client can check in after a failover.
         let mut member = None;
@@ -425,6 +428,13 @@ impl Supervisor {
         let needs_password = error == Cause::WrongServer(WrongServer::NeedsAuthentication);
         if needs_password && self.may_get_password(outage) {
             return error.into_outage();
+        }
+
+        let is_plain_text = ["redis://", "redis+"]
+            .iter()
+            .any(|scheme| self.name.starts_with(scheme));
+        if self.sessions == 0 && is_plain_text && *error.root() == Cause::TimedOut {
+            return Down::NeverReplied(Box::new(error)).into();
         }
 
         match error {

@@ -133,6 +133,10 @@ fn refusal(error: &io::Error) -> Option<Cause> {
         rustls::Error::InvalidMessage(_) => Some(failed(
             "the reply is not TLS (if this port has no TLS, use redis://)",
         )),
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => Some(failed(
+            "the issuer of the server's certificate is unknown (in a slim image, install the \
+             package ca-certificates; for a private authority, set tls_ca_pem)",
+        )),
         other => Some(failed(&other.to_string())),
     }
 }

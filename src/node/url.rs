@@ -358,6 +358,12 @@ impl ServerUrl<'_> {
             return Err("it has no host");
         }
 
+        if matches!(host, "0.0.0.0" | "[::]") {
+            return Err(
+                "its host is an address to listen on; write 127.0.0.1, or the server's name",
+            );
+        }
+
         // A `?` or `#` in a password ends the host early, and the start of the password would pass
         // for the port.
         let has_at_sign = |part: Option<&str>| part.is_some_and(|text| text.contains('@'));
@@ -393,6 +399,16 @@ fn unknown_parameter(key: &str) -> &'static str {
     match key {
         "ssl" | "tls" => "it has an unknown parameter; rediss:// turns TLS on, and redis:// off",
         "db" => "it has an unknown parameter; the database belongs in the path, as in /3",
+        "password" | "pass" | "username" | "user" => {
+            "it has an unknown parameter; write redis://:password@host or redis://user:password@host"
+        }
+        "family" => {
+            "it has an unknown parameter; the client tries IPv4 and IPv6, so leave `family` out"
+        }
+        _ if key.starts_with("ssl_") => {
+            "it has an unknown parameter; leave those with `ssl_` out: rediss:// always verifies \
+             the server, and certificates are settings, such as tls_ca_pem"
+        }
         _ => "it has an unknown parameter; timeouts and the like are settings of the builder",
     }
 }
@@ -433,13 +449,17 @@ impl Address {
     fn parse_with(url: &str, parameters: &[&str]) -> Result<Self, &'static str> {
         let url = parse_redis_url(url).ok_or_else(|| unparsable(url))?;
 
+        // Node's clients need `family=0` to try both IPv4 and IPv6, which this one always does.
+        let pairs = url
+            .query_pairs()
+            .filter(|(key, value)| !(key == "family" && value == "0"));
         let parts = ServerUrl {
             scheme: url.scheme(),
             has_login: !url.username().is_empty() || url.password().is_some(),
             host: url.host_str(),
             path: url.path(),
             query: url.query(),
-            keys: url.query_pairs().map(|(key, _)| key.into_owned()).collect(),
+            keys: pairs.map(|(key, _)| key.into_owned()).collect(),
             fragment: url.fragment(),
         };
         parts.check(parameters)?;
@@ -984,6 +1004,28 @@ mod tests {
             assert!(
                 reason.contains(expected) && !reason.contains("hunter2"),
                 "{url}: {reason}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_url_for_another_client_is_accepted_or_the_error_says_what_to_write() {
+        for url in [
+            "redis://a?family=0",
+            "redis+cluster://a,b?family=0",
+            "redis+sentinel://a/m?family=0",
+        ] {
+            assert!(super::parse(url).is_ok(), "{url}");
+        }
+        for (url, cure) in [
+            ("redis://a?family=6", "leave `family` out"),
+            ("redis://a?password=x", "redis://:password@host"),
+            ("rediss://a?ssl_cert_reqs=required", "always verifies"),
+            ("redis://0.0.0.0", "127.0.0.1"),
+        ] {
+            assert!(
+                super::parse(url).is_err_and(|reason| reason.contains(cure)),
+                "{url}"
             );
         }
     }

@@ -10,7 +10,7 @@ use super::{
     meter::{self, Meter},
 };
 use crate::{
-    error::{Cause, SessionEnd, WrongServer},
+    error::{Cause, WrongServer},
     health::Recovery,
     proto::{time::Time, timing::as_millis},
 };
@@ -119,7 +119,7 @@ impl Drop for Connected {
 }
 
 /// A connection ended. `in_a_row` counts consecutive short-lived connections.
-pub(crate) fn node_lost(node: &str, cause: SessionEnd, in_a_row: u32, is_news: bool) {
+pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, is_news: bool) {
     if is_news {
         warn!(target: TARGET, node, %cause, in_a_row, help = AWAY, "node lost");
     } else {
@@ -240,7 +240,7 @@ pub(crate) fn moved(node: &str) {
 }
 
 /// There is no connection to a node: the first failure of an outage, or a later one.
-pub(crate) fn not_reachable(node: &str, cause: &Cause, is_news: bool) {
+pub(crate) fn not_reachable(node: &str, cause: &str, is_news: bool) {
     if is_news {
         warn!(target: TARGET, node, %cause, help = AWAY, "node not reachable");
     } else {

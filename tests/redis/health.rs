@@ -241,3 +241,25 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
     assert_eq!(listener.only(EVICTS).get("policy"), "allkeys-lfu");
     redlock.shutdown(TIMEOUT).await.expect("nothing is held");
 }
+
+#[tokio::test]
+async fn a_right_that_is_taken_from_a_running_client_is_named() {
+    for has_replica in [false, true] {
+        let [server, replica] =
+            [(); 2].map(|()| Server::start_tcp(&["--repl-diskless-sync-delay", "0"]));
+        if has_replica {
+            replica.follow(&server).await;
+        }
+        let redlock = connect(unhurried().nodes(server.url())).await;
+
+        server.run("ACL SETUSER default -info");
+        let is_named = || {
+            redlock
+                .health()
+                .to_string()
+                .contains("permission for `info`")
+        };
+        until("the right is named", is_named).await;
+        assert!(!redlock.health().is_ready());
+    }
+}

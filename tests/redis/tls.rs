@@ -184,7 +184,7 @@ async fn a_server_of_another_authority_is_refused() {
     let node = Encrypted::start(&other.sign(&["localhost"]), &other, false);
     let client = || patient().nodes([node.url("localhost")]);
     let reason = problem(client().tls_ca_pem(ours.pem.clone())).await;
-    assert!(reason.contains("UnknownIssuer"), "{reason}");
+    assert!(reason.contains("ca-certificates"), "{reason}");
     // The platform does not trust that authority either.
     problem(client()).await;
     let both = [ours.pem, other.pem].concat();
@@ -221,7 +221,7 @@ async fn a_client_presents_its_certificate_when_the_server_requires_one() {
     redlock.shutdown(TIMEOUT).await.expect("nothing is held");
 
     let none = client().connect().await.expect_err("refused");
-    assert!(none.to_string().contains("CertificateRequired"), "{none}");
+    assert!(none.to_string().contains("set tls_client_pem"), "{none}");
     let foreign = client().tls_client_pem(fixed(foreign.certificate, foreign.key));
     let foreign = foreign.connect().await.expect_err("refused");
     assert!(foreign.to_string().contains("UnknownCA"), "{foreign}");

@@ -728,3 +728,26 @@ fn the_advice_follows_from_the_cause_and_not_from_its_words() {
     );
     assert!(told.contains("no TLS, use redis://"), "{told}");
 }
+
+#[tokio::test]
+async fn a_later_versions_client_with_another_drift_factor_is_found() {
+    let servers = servers(1);
+    let _usual = connect(builder(&servers)).await;
+    let list = servers[0].text(&["CLIENT", "LIST"]);
+    let name = list
+        .split(' ')
+        .find_map(|field| field.strip_prefix("name=redlock-fifo:"));
+    let name = name.expect("a named client").replace(":0.01", ":0.2:more");
+
+    let later = redis::Client::open(servers[0].url()).expect("a URL");
+    let mut later = later.get_connection().expect("a connection");
+    let mut set_name = redis::cmd("CLIENT");
+    set_name.arg("SETNAME").arg(format!("redlock-fifo:{name}"));
+    set_name.exec(&mut later).expect("a valid name");
+
+    finds(
+        &servers[0].url(),
+        "",
+        &["error clients: clock_drift_factor is 0.01"],
+    );
+}

@@ -460,6 +460,12 @@ impl NodeArgs {
         };
 
         let urls = list.trim_matches(|letter: char| letter == ',' || letter.is_whitespace());
+        // That variable may name another Redis than the locks', so it is only suggested.
+        if urls.is_empty() && env::var_os("REDIS_URL").is_some() {
+            return Err(Failure::usage(
+                "no nodes: set LOCK_NODES, or pass --nodes \"$REDIS_URL\"",
+            ));
+        }
         if urls.is_empty() {
             return Err(Failure::usage(
                 "no nodes: set LOCK_NODES or REDIS_URLS, or pass --nodes \

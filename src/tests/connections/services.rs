@@ -259,3 +259,46 @@ async fn a_primary_that_refuses_writes_is_named_as_the_cause() {
         );
     }
 }
+
+/// Releases that stayed until a failover was ruled out would fill their buffer under load.
+#[tokio::test(start_paused = true)]
+async fn l9_releases_count_as_replicated_soon_after_a_replica_has_returned() {
+    let cluster = MemoryDeployment::replicated(Topology::Sentinel);
+    let redlock = super::connect(&cluster).await;
+    cluster.server(1).stop();
+    sleep(secs(4)).await;
+    cluster.server(1).restart();
+
+    let table = &redlock.client.table;
+    let returned_at = table.clock.now();
+    sleep(secs(3)).await;
+    let (_, term) = table.nodes[0].term().unwrap();
+    assert!(term.replicated > returned_at);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_server_is_reported_with_the_limit_and_its_setting() {
+    let (listener, _listening) = Listener::listen();
+    let cluster = servers(1).await;
+    let redlock = super::connect(&cluster).await;
+    cluster.server(0).set_latency(millis(600));
+
+    let error = redlock.lock("r", TTL).await.unwrap_err().to_string();
+    let lost = test_support::told(&listener, "node lost").remove(0);
+    for message in [&error, lost.get("cause")] {
+        assert!(message.contains("node_timeout is 500ms"), "{message}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_port_that_has_never_replied_may_expect_tls() {
+    let cluster = servers(1).await;
+    cluster.server(0).pause();
+
+    let error = FifoRedlock::builder()
+        .memory(&cluster)
+        .connect()
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("rediss://"), "{error}");
+}

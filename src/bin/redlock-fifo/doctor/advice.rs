@@ -45,7 +45,8 @@ fn for_cause(cause: &Cause) -> Advice {
         Cause::Down(down) => for_outage(down),
         Cause::TimedOut => Advice {
             check: "reach",
-            text: "Check the network, and whether the server hangs or was paused by CLIENT PAUSE.",
+            text: "If this port has TLS, use rediss://. If the server is slow, raise node_timeout \
+                   (--node-timeout). Otherwise check the network, and look for a CLIENT PAUSE.",
         },
         Cause::Replica => Advice {
             check: "replication",
@@ -126,7 +127,9 @@ fn for_refusal(code: &str) -> Advice {
 /// The advice for a node that cannot be reached, or whose primary cannot be found.
 fn for_outage(down: &Down) -> Advice {
     // A server that replies with an error has been reached, whatever its role.
-    if let Some(refusal @ Cause::Refused { .. }) = down.underlying().map(Cause::root) {
+    if let Some(refusal @ (Cause::Refused { .. } | Cause::Down(Down::NoClientCertificate))) =
+        down.underlying().map(Cause::root)
+    {
         return for_cause(refusal);
     }
 
@@ -138,6 +141,10 @@ fn for_outage(down: &Down) -> Advice {
         Down::Closed | Down::TooManyClients => Advice {
             check: "reach",
             text: "Check maxclients, and whether the URL needs rediss://.",
+        },
+        Down::NoClientCertificate => Advice {
+            check: "tls",
+            text: "Pass --cert and --key, or set tls-auth-clients no on the server.",
         },
         Down::NoTlsReply => Advice {
             check: "tls",

@@ -22,6 +22,7 @@ pub(super) struct ClientSettings {
     pub(super) wait_after_cold_start: bool,
     pub(super) address_lag: Duration,
     pub(super) partitions: usize,
+    clock_drift_factor: f64,
 }
 
 /// A setting that all clients of a lock must agree on.
@@ -31,7 +32,7 @@ struct SharedSetting {
     value_in: fn(&ClientSettings) -> String,
 }
 
-const SHARED_SETTINGS: [SharedSetting; 4] = [
+const SHARED_SETTINGS: [SharedSetting; 5] = [
     SharedSetting {
         name: "restart_grace",
         value_in: |settings| format!("{:?}", settings.restart_grace),
@@ -48,6 +49,10 @@ const SHARED_SETTINGS: [SharedSetting; 4] = [
         name: "partitions",
         value_in: |settings| settings.partitions.to_string(),
     },
+    SharedSetting {
+        name: "clock_drift_factor",
+        value_in: |settings| settings.clock_drift_factor.to_string(),
+    },
 ];
 
 /// A connection of one of this crate's clients, as `CLIENT LIST` shows it.
@@ -63,8 +68,20 @@ pub(super) struct ListedClient {
 impl ClientSettings {
     /// Parses a connection name; `None` if the connection is not from this crate's client.
     pub(super) fn parse(name: &str) -> Option<Self> {
+        // A later version may add fields.
         let fields: Vec<_> = name.split(':').collect();
-        let ["redlock-fifo", prefix, nodes, grace, cold, lag, partitions] = fields[..] else {
+        let [
+            "redlock-fifo",
+            prefix,
+            nodes,
+            grace,
+            cold,
+            lag,
+            partitions,
+            drift,
+            ..,
+        ] = fields[..]
+        else {
             return None;
         };
 
@@ -75,6 +92,7 @@ impl ClientSettings {
             wait_after_cold_start: cold == "1",
             address_lag: Duration::from_millis(lag.parse().ok()?),
             partitions: partitions.parse().ok()?,
+            clock_drift_factor: drift.parse().ok()?,
         })
     }
 }
