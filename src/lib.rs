@@ -67,7 +67,7 @@
 //!
 //! # Which Redis
 //!
-//! Use Redis 6.2 or newer, or Valkey: a single server, a managed Redis, Sentinel, a cluster, or
+//! Use Redis 6.0 or newer, or Valkey: a single server, a managed Redis, Sentinel, a cluster, or
 //! several independent servers. Each URL is called a *node*. A lock needs a *quorum*, which is
 //! more than half of the nodes. With one URL, that node is the quorum.
 //!

@@ -116,6 +116,9 @@ pub(super) fn in_handshake(error: &RedisError) -> Cause {
 
 /// The error for a server that lacks `command`.
 pub(super) fn unknown(command: &str) -> Cause {
+    if command == "sentinel|myid" {
+        return unsupported("the sentinel is too old (sentinels need version 6.2 or later)");
+    }
     if command.starts_with("sentinel|") {
         return unsupported("the server is not a sentinel (use a redis:// URL)");
     }

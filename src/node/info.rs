@@ -61,7 +61,7 @@ impl Replication {
 }
 
 /// The oldest supported version.
-const OLDEST: (u32, u32) = (6, 2);
+const OLDEST: (u32, u32) = (6, 0);
 
 /// A server's identity, as reported by `INFO`.
 #[derive(Debug, PartialEq, Eq)]
@@ -283,7 +283,7 @@ fn check_version(server: &str) -> Result<(), Cause> {
 
 fn too_old(version: &str) -> Cause {
     error::unsupported(format!(
-        "the server is too old: {version} (6.2 or later is required)"
+        "the server is too old: {version} (6.0 or later is required)"
     ))
 }
 
@@ -386,9 +386,9 @@ mod tests {
         let sentinel = "the server is a sentinel (use a redis+sentinel:// URL)";
         let cases = [
             (
-                SERVER.replace("7.0.15", "6.0.16"),
+                SERVER.replace("7.0.15", "5.0.14"),
                 MASTER,
-                too_old("6.0.16"),
+                too_old("5.0.14"),
             ),
             (
                 SERVER.replace("7.0.15", "hunter 2"),
@@ -409,7 +409,7 @@ mod tests {
         for (server, replication, expected) in cases {
             assert_eq!(identity(&server, replication), Err(expected), "{server}");
         }
-        for version in ["6.2.0", "6.2", "8.0.0-rc1", "10.1"] {
+        for version in ["6.0.0", "6.2", "8.0.0-rc1", "10.1"] {
             assert!(
                 identity(&SERVER.replace("7.0.15", version), MASTER).is_ok(),
                 "{version}"

@@ -47,12 +47,12 @@ local function raise_counter(key, own_key, step, least)
     -- A key lasts until the clock is a minute past its value, so a counter that has expired starts
     -- again above that value (S2).
     local value = string.format('%.0f', new)
-    local ends = string.format('%.0f', math.max(new, micros) / 1000 + 60000)
+    local ttl = string.format('%.0f', math.max(new - micros, 0) / 1000 + 60000)
     if writes_own then
-      redis.call('SET', own_key, value, 'PXAT', ends)
+      redis.call('SET', own_key, value, 'PX', ttl)
     end
     if writes_shared then
-      redis.call('SET', shared_key, value, 'PXAT', ends)
+      redis.call('SET', shared_key, value, 'PX', ttl)
       shared_now = new
     end
   end

@@ -11,7 +11,6 @@
 local key, set = KEYS[1], KEYS[2]
 local call, channel = ARGV[1], ARGV[2]
 
--- `name` says what an old server lacks, if that is not the command itself.
 local TRIALS = {
   { 'GET', key },
   { 'SET', key, '', 'XX', 'PX', 1 },
@@ -28,7 +27,6 @@ local TRIALS = {
   { 'ZSCORE', set, '' },
   { 'ZREMRANGEBYSCORE', set, 0, 0 },
   { 'TIME' },
-  { 'SET', key, '', 'XX', 'PXAT', 1, name = 'PXAT' },
 }
 
 -- A denied key proves nothing about the user's own names, and the other states may pass.
@@ -51,7 +49,7 @@ for _, trial in ipairs(TRIALS) do
   if refusal and not contains_any(refusal, EXCUSES) then
     local command = trial[1]
     if contains_any(refusal, DENIALS) then return { call, command } end
-    return { call, (trial.name or command) .. ' unknown' }
+    return { call, command .. ' unknown' }
   end
 end
 

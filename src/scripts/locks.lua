@@ -115,6 +115,6 @@ function locks.save(lock)
   if lock.owner ~= SHARED or not lock.has_changed then return end
 
   local ends = last_shared_end(lock)
-  redis.call('SET', lock.key, SHARED, 'PXAT', digits(ends))
+  redis.call('SET', lock.key, SHARED, 'PX', digits(math.max(ends - now, 1)))
   keep_until(lock.waiters, ends)
 end

@@ -99,8 +99,10 @@ function permits.save(lock)
 
   local totals = string.format('%.0f %.0f %.0f %.0f', lock.used, lock.limit, lock.lapsed, lock.ends)
   local ends = math.max(lock.ends, now) + MINUTE
-  redis.call('SET', lock.key, totals, 'PXAT', digits(ends))
-  keep_until(lock.waiters, ends + 1000)
+  redis.call('SET', lock.key, totals, 'PX', digits(ends - now))
+
+  -- A replica of Redis 6 counts `PX` from the command's arrival, so its key ends later by the lag.
+  keep_until(lock.waiters, ends + MINUTE)
 end
 
 -- The functions that manage the votes of `id`.

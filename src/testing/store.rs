@@ -221,7 +221,7 @@ impl Store {
         Ok(Value::BulkString(text.bytes().take(length).collect()))
     }
 
-    /// `SET key value [NX | XX] [PX duration | PXAT time | KEEPTTL]`.
+    /// `SET key value [NX | XX] [PX duration | KEEPTTL]`.
     fn set(&mut self, now: i64, key: &str, value: &str, options: &[&str]) -> Outcome {
         let old = self.entry(now, key);
         let (is_allowed, expiry) = match options {
@@ -238,7 +238,6 @@ impl Store {
                 let duration = positive_millis(duration)?;
                 Some(now.checked_add(duration).ok_or(BAD_EXPIRY)?)
             }
-            ["PXAT", time] => Some(positive_millis(time)?),
             _ => return Err(UNSUPPORTED),
         };
         if !is_allowed {
@@ -394,7 +393,7 @@ fn integer(text: &str) -> Outcome<i64> {
     text.parse().map_err(|_| NOT_AN_INTEGER)
 }
 
-/// Parses the argument of `PX` or `PXAT`.
+/// Parses the argument of `PX`.
 fn positive_millis(text: &str) -> Outcome<i64> {
     match text.parse() {
         Ok(millis) if millis > 0 => Ok(millis),

@@ -18,12 +18,11 @@ use crate::{
 };
 
 /// The commands as the scripts use them. A word with `|` stands for one of its alternatives.
-const COMMANDS: [&str; 18] = [
+const COMMANDS: [&str; 17] = [
     "GET KEY",
     "SET KEY VALUE PX PERIOD",
     "SET KEY VALUE NX|XX PX PERIOD",
     "SET KEY VALUE XX KEEPTTL",
-    "SET KEY VALUE PXAT 1",
     "DEL KEY",
     "EXISTS KEY KEY",
     "GETRANGE KEY 0 1|79",
