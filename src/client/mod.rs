@@ -99,8 +99,9 @@ impl FifoRedlock {
     ///
     /// # Choosing a ttl
     ///
-    /// Use 10 s unless you have a reason not to. The ttl need not cover the work, because the client
-    /// renews the lease three times per ttl. The ttl decides two other things:
+    /// Use 10 s for short work, and 30 s for work that should survive a crash of Redis and its
+    /// failover. The ttl need not cover the work, because the client renews the lease three times per
+    /// ttl. The ttl decides two other things:
     ///
     /// - how long a crashed holder blocks the next waiter;
     /// - how long a holder can be paused or disconnected before it loses the lock. A ttl above

@@ -120,6 +120,7 @@ impl LockGuard {
     /// How much longer the lease stays valid if nothing extends it; zero once it is lost.
     ///
     /// This reads only the local clock. It is never more than `restart_grace`, unless that is zero.
+    /// With a longer ttl, it is therefore less than the time for which the lock stays taken.
     #[doc(alias = "validity")]
     pub fn remaining(&self) -> Duration {
         self.lease.remaining()
