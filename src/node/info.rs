@@ -114,13 +114,12 @@ impl Identity {
         // A service may hide this section. Another command's reply must not pass for that, or a primary
         // with replicas would count as a lone server.
         let replication = text(&replication)?;
+        let run_id = field(&server, "run_id");
         let is_section =
             replication.contains("# Replication") || field(&replication, "role").is_some();
-        if !is_section && !replication.trim().is_empty() {
+        if run_id.is_some() && !is_section && !replication.trim().is_empty() {
             return Err(Cause::Garbled);
         }
-        let run_id = field(&server, "run_id");
-
         Ok(Self {
             run_id: run_id.map(str::to_owned),
             uptime: Uptime::of(&server),
