@@ -152,17 +152,13 @@ impl SentinelGroup {
             return poll.failure(|first| Down::NoMajority { role, first });
         }
 
-        if let Some(cause) = shared_id(poll) {
-            return cause;
-        }
-
         // The advice differs if the number comes from the URL, and no sentinel has reported more.
         let is_assumed = known <= self.least;
         poll.failure(|first| Down::TooFewSentinels {
             reached,
             known,
             is_assumed,
-            first,
+            first: first.or(shared_id(poll).map(Box::new)),
         })
     }
 
