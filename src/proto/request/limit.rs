@@ -79,6 +79,12 @@ impl Request {
             timeout = cx.timing.try_limit();
         } else {
             waits_from = waits_from.max(cx.nodes.paused_until());
+
+            // Nor must the wait after an outage use up the limit (R4). Outages that keep coming can at most
+            // double it.
+            if let Some(resumes_at) = self.progress.resumes_at() {
+                waits_from = resumes_at.clamp(waits_from, waits_from.plus(timeout));
+            }
         }
 
         let end = waits_from.plus(timeout);

@@ -63,6 +63,23 @@ async fn f4_a_long_outage_holds_back_all_requests_but_tries() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn f2_the_wait_after_an_outage_does_not_use_up_the_default_time_limit() {
+    for outage in OUTAGES {
+        let cluster = servers(1).await;
+        let client = connect(&cluster).await;
+        let guard = client.lock("r", TTL).await.unwrap();
+        let waiters = [(); 3].map(|()| tokio::spawn(client.lock("r", TTL).run(|_| async {})));
+        sleep(millis(100)).await;
+
+        outage(&cluster, millis(10_700));
+        drop(guard);
+        for waiter in waiters {
+            waiter.await.unwrap().unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn l1_a_refusal_that_is_long_past_holds_nothing_back() {
     let cluster = servers(1).await;
     let client = connect(&cluster).await;
