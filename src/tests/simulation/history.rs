@@ -503,6 +503,15 @@ impl History {
         Some(spell.start)
     }
 
+    /// From when the client of `call` counts the grace of a `node` that has `started` then. If it knew
+    /// the previous server, that may be as late as its return to the node (R5).
+    pub(super) fn grace_start(&self, call: u16, node: usize, started: Ms) -> Ms {
+        let spells = self.health.get(&(self.call(call).client, node));
+        let mut neighbours = spells.into_iter().flat_map(|spells| spells.windows(2));
+        let around = neighbours.find(|pair| (pair[0].start..pair[1].start).contains(&started));
+        around.map_or(started, |pair| pair[1].start)
+    }
+
     /// Whether the clock of any node was stepped forward at `since` or later.
     pub(super) fn has_clock_moved(&self, since: Ms) -> bool {
         self.notes

@@ -179,7 +179,8 @@ fn hoarded_grants(history: &History, call: u16) -> Vec<Violation> {
             What::Polled(_) | What::Given(_) | What::Failed(..) => unpolled_since = None,
             What::Votes { node, up_since, .. } => {
                 // The client counts the vote only once the node is past its grace.
-                let counts_from = note.at.max(settings.counts_from(up_since));
+                let grace_start = history.grace_start(call, node, up_since);
+                let counts_from = note.at.max(settings.counts_from(grace_start));
                 votes.entry(node).or_insert(counts_from);
             }
             What::Queues { node, .. } | What::Out { node, .. } => {
