@@ -270,10 +270,10 @@ async fn an_old_version_hidden_replication_ids_and_a_wrong_clock_are_found() {
     let old = Proxy::replacing(
         &servers[0],
         &["INFO", "server"],
-        &["ECHO", "redis_version:6.0.20"],
+        &["ECHO", "redis_version:5.0.14"],
     );
 
-    finds(&old.url(), "", &["error server: 6.0.20"]);
+    finds(&old.url(), "", &["error server: 5.0.14"]);
     let hiding = Proxy::replacing(
         &servers[0],
         &["INFO", "replication"],

@@ -391,8 +391,14 @@ async fn a_primary_behind_an_address_hands_over_and_crashes() {
     let clients = Clients::start(address.url()).await;
 
     for _ in rounds() {
-        first.run("FAILOVER");
-        first.until_attached(second).await;
+        // Redis 6.0 lacks `FAILOVER`.
+        if first.info("redis_version").starts_with("6.0.") {
+            second.run("REPLICAOF NO ONE");
+            first.follow(second).await;
+        } else {
+            first.run("FAILOVER");
+            first.until_attached(second).await;
+        }
         address.point_to(&[second]);
         clients.check().await;
 

@@ -148,6 +148,8 @@ impl Cluster {
 impl Shard {
     /// Lets the two members swap their roles, as planned.
     pub async fn fail_over(&self) {
+        // A replica of Redis 6.0 ignores the request while nothing has been replicated.
+        self.primary.command(&["SCRIPT", "LOAD", "return 0"]);
         self.replica.command(&["CLUSTER", "FAILOVER"]);
         self.primary.until_attached(&self.replica).await;
     }
