@@ -67,9 +67,9 @@
 //!
 //! # Which Redis
 //!
-//! Use Redis 6.0 or newer, or Valkey: a single server, a managed Redis, Sentinel, a cluster, or
-//! several independent servers. Each URL is called a *node*. A lock needs a *quorum*, which is
-//! more than half of the nodes. With one URL, that node is the quorum.
+//! Use Redis 6.0 or newer (6.2 with Sentinel), or Valkey: a single server, a managed Redis,
+//! Sentinel, a cluster, or several independent servers. Each URL is called a *node*. A lock needs
+//! a *quorum*, which is more than half of the nodes. With one URL, that node is the quorum.
 //!
 //! - Set `maxmemory-policy noeviction`, or a full server can drop a lock that is held.
 //! - A lock's name is its Redis key. If the server holds other data, set

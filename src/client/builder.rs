@@ -200,7 +200,7 @@ impl Builder {
     /// servers. The timeout is capped at about a third of a request's ttl.
     ///
     /// Defaults to 500 ms, because that is far above any healthy round trip. Locks stop while replies
-    /// take longer. A higher value bears with a slow server, but notices a dead one later: at 2 s, the
+    /// take longer. A higher value tolerates a slow server, but notices a dead one later: at 2 s, the
     /// pause after the loss of a machine grows from about 9 s to 11 s. The client does not wait for a
     /// slow node when the others make a quorum.
     pub fn node_timeout(mut self, timeout: Duration) -> Self {

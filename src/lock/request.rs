@@ -109,7 +109,7 @@ impl LockRequest {
     ///
     /// Defaults to the builder's `wait_timeout`, if that is set. Otherwise the builder's
     /// `fifo_retry_count` decides: the request gives up after 12 s without moving forward, as in
-    /// Python.
+    /// Python. An outage can double that time.
     pub fn wait_timeout(self, limit: Duration) -> Self {
         self.set(|options| options.wait = Some(Wait::AtMost(limit)))
     }

@@ -112,7 +112,7 @@ impl Identity {
         }
 
         // A service may hide this section. Another command's reply must not pass for that, or a primary
-        // with replicas would count as a lone server.
+        // with replicas would count as a lone server. Without a run id, the client follows none anyway.
         let replication = text(&replication)?;
         let run_id = field(&server, "run_id");
         let is_section =

@@ -261,7 +261,7 @@ impl Session {
         let received = self.clock.now();
         self.liveness.heard(received);
 
-        if let Ok(time) = self.required(replies.next()?, "time") {
+        if let Ok(time) = self.expect_permitted(replies.next()?, "time") {
             let millis = self.expect_shape(codec::time(&time)).ok()?;
             self.learn_clock(millis, sent, received);
         }
@@ -272,7 +272,7 @@ impl Session {
         }
         *lock(&self.refusal) = refusal;
 
-        self.required(replies.next()?, "info").ok()
+        self.expect_permitted(replies.next()?, "info").ok()
     }
 
     /// Sends the `commands` of a heartbeat. If no replies come, records that and returns `None`.
@@ -310,7 +310,7 @@ impl Session {
 
     /// Takes the reply to a plain `command` that locks need. If the user has lost the right to it,
     /// this ends the session, so that the next handshake reports that.
-    pub(super) fn required(
+    pub(super) fn expect_permitted(
         &self,
         reply: RedisResult<Value>,
         command: &str,

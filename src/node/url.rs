@@ -449,7 +449,7 @@ impl Address {
     fn parse_with(url: &str, parameters: &[&str]) -> Result<Self, &'static str> {
         let url = parse_redis_url(url).ok_or_else(|| unparsable(url))?;
 
-        // Node's clients need `family=0` to try both IPv4 and IPv6, which this one always does.
+        // Node.js clients need `family=0` to try both IPv4 and IPv6, which this one always does.
         let pairs = url
             .query_pairs()
             .filter(|(key, value)| !(key == "family" && value == "0"));

@@ -460,7 +460,7 @@ impl NodeArgs {
         };
 
         let urls = list.trim_matches(|letter: char| letter == ',' || letter.is_whitespace());
-        // That variable may name another Redis than the locks', so it is only suggested.
+        // `REDIS_URL` may name a different Redis, so only suggest it.
         if urls.is_empty() && env::var_os("REDIS_URL").is_some() {
             return Err(Failure::usage(
                 "no nodes: set LOCK_NODES, or pass --nodes \"$REDIS_URL\"",

@@ -160,7 +160,7 @@ impl Cluster {
         majority.ok_or_else(|| poll.failure(|first| Down::NoMajority { role, first }))
     }
 
-    /// The view of the first seed that replies. If none does, any `known` member may reply instead,
+    /// The first usable view from a seed. Without one, any `known` member may reply instead,
     /// where that is safe.
     async fn ask_seeds(&self, known: &Topology) -> Result<View<ClusterVoter>, Cause> {
         let lines = self.seed_lines();
@@ -189,7 +189,7 @@ impl Cluster {
     fn seed_lines(&self) -> Vec<Line<'_>> {
         self.seeds
             .iter()
-            .flat_map(|seed| self.lines.to(seed))
+            .flat_map(|seed| self.lines.refresh(seed))
             .collect()
     }
 

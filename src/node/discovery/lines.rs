@@ -94,9 +94,9 @@ impl Lines {
         }
     }
 
-    /// One line for each server that `address` is known to stand for. Each dial brings that knowledge
-    /// up to date.
-    pub(super) fn to<'a>(&self, address: &'a Address) -> Vec<Line<'a>> {
+    /// Returns one line for each server that `address` stands for, as of its last dial. If there are
+    /// several, hangs up the line to whichever answered first.
+    pub(super) fn refresh<'a>(&self, address: &'a Address) -> Vec<Line<'a>> {
         let server = address.server();
         let mut ips = match lock(&self.resolved).get(server) {
             Some(resolved) if are_several_hosts(resolved) => {
@@ -114,9 +114,8 @@ impl Lines {
 
         ips.into_iter()
             .map(|ip| Line {
-                address,
                 ip,
-                number: 0,
+                ..Line::first(address)
             })
             .collect()
     }

@@ -21,7 +21,8 @@ use crate::{
 /// How many polls one look-up makes at most.
 const ROUNDS: usize = 4;
 
-/// The most connections to one address, however many sentinels it may lead to.
+/// The most connections to one address, however many sentinels it may lead to. A name with more
+/// IP addresses gets one for each.
 pub(super) const MOST_LINES: usize = 24;
 
 /// The sentinels that watch one node.
@@ -103,8 +104,9 @@ impl SentinelGroup {
                     return Ok(Endpoint::new(view.primary, None, view.known_as));
                 }
             } else {
-                let may_reach_others = self.renew_lines(&poll, lines_per_address);
-                if !may_reach_others && !has_new_line(&lines, &self.each_line(1)) {
+                let may_reach_others = self.renew_lines(&poll, lines_per_address)
+                    || has_new_line(&lines, &self.each_line(1));
+                if !may_reach_others {
                     break;
                 }
             }
@@ -117,7 +119,7 @@ impl SentinelGroup {
     pub(super) fn each_line(&self, lines_per_address: usize) -> Vec<Line<'_>> {
         let mut lines = Vec::new();
         for address in &self.addresses {
-            let firsts = self.lines.to(address);
+            let firsts = self.lines.refresh(address);
             for number in 0..(lines_per_address / firsts.len()).max(1) {
                 lines.extend(firsts.iter().map(|first| Line { number, ..*first }));
             }

@@ -539,8 +539,8 @@ impl Member {
         let replica_lost_at = progress.settles_at.minus(server.timing.unsettled);
         self.replica_lost_at = self.replica_lost_at.max(replica_lost_at);
 
-        // Releases wait for no look-up, or they would fill their buffer in every rollout. Those that a
-        // lost replica may need are kept because of `replica_lost_at`.
+        // Waiting for a look-up would fill the buffer of releases in every rollout.
+        // `replica_lost_at` keeps the releases that a lost replica needs.
         self.release_acknowledgements.note(progress, Time::NEVER);
 
         self.acknowledgements.note(progress, confirmed_at);

@@ -27,7 +27,7 @@ pub(super) struct Progress {
 /// Follows the [`Progress`] of one term's replicas.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledgements {
-    /// A successor would have all writes that were confirmed before this time.
+    /// The replicas have acknowledged all writes that were confirmed before this time.
     replicated_until: Time,
     /// The oldest refresh whose offset the replicas have yet to acknowledge.
     unacknowledged: Option<Progress>,

@@ -497,7 +497,7 @@ impl Task<'_> {
         let replies = self.in_time(request).await?;
 
         let [replication, stats] = replies.try_into().map_err(|_| Cause::Garbled)?;
-        let replication = session.required(replication, "info")?;
+        let replication = session.expect_permitted(replication, "info")?;
         let mut replication = session.expect_shape(info::replication(&replication))?;
 
         let at_handshake = session.found.replication.as_ref();

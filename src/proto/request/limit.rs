@@ -80,8 +80,8 @@ impl Request {
         } else {
             waits_from = waits_from.max(cx.nodes.paused_until());
 
-            // Nor must the wait after an outage use up the limit (R4). Outages that keep coming can at most
-            // double it.
+            // The wait after an outage does not count either (R4). Repeated outages at most double
+            // the limit.
             if let Some(resumes_at) = self.progress.resumes_at() {
                 waits_from = resumes_at.clamp(waits_from, waits_from.plus(timeout));
             }
