@@ -528,7 +528,7 @@ impl State {
             // A new primary grants no locks until its clients have restored their votes and places.
             let is_term_closed = self.now() < self.nodes().grace_end(index);
             if is_term_closed && self.nodes().has_failed_over(index) {
-                node.allow_check_in(|session_id| self.reclaimed(index, session_id));
+                node.allow_check_in(|session_id| self.check_in_counter(index, session_id));
             }
             if self.is_leaving {
                 self.allow_leaving(index, node);
@@ -708,15 +708,15 @@ impl State {
 
     /// If all votes and places have been restored over a node's session, returns the highest
     /// counter that the node has ever shown (R14).
-    fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
+    fn check_in_counter(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
         // Nobody restores an abandoned vote, so the client must wait until that has expired.
         if self.has_abandoned_votes() {
             return None;
         }
 
-        let is_reclaimed = |request: &Request| request.is_reclaimed(node, session_id, self.now());
+        let is_restored = |request: &Request| request.is_restored(node, session_id, self.now());
         self.requests()
-            .all(is_reclaimed)
+            .all(is_restored)
             .then_some(self.counters[node])
     }
 

@@ -47,7 +47,7 @@ pub(super) struct ServerInfo {
     /// Whether the client is subscribed to its channel.
     pub(super) listens: bool,
     /// Whether sentinels watch the server.
-    pub(super) is_watched: bool,
+    pub(super) has_sentinels: bool,
     /// Why the server refuses writes at present, if it does.
     pub(super) refusal: Option<Cause>,
 }
@@ -115,7 +115,7 @@ pub(super) async fn handshake(
         has_record,
         eviction: Eviction::of(introduction.memory),
         listens: abilities.listens,
-        is_watched: abilities.is_watched,
+        has_sentinels: abilities.has_sentinels,
         refusal: refusal(introduction.write),
     })
 }
@@ -294,7 +294,7 @@ struct Abilities {
     /// Whether the client is subscribed to its channel, and scripts can publish to it there.
     listens: bool,
     /// Whether sentinels watch the server.
-    is_watched: bool,
+    has_sentinels: bool,
 }
 
 /// Makes the second round trip, which loads `batch` and subscribes if `listen` is set. Fails if the
@@ -308,12 +308,12 @@ async fn check_abilities(
 ) -> Result<Abilities, Cause> {
     // The subscription goes out before the probe, which checks that the server counts this client
     // as a subscriber. If not, scripts would take the client's waiters for dead (R4).
-    let (loaded, subscribed, heard, key_access, is_watched) = join5(
+    let (loaded, subscribed, heard, key_access, has_sentinels) = join5(
         connection.request(&batch.load()),
         subscribe(connection, context, listen),
         probe(connection, context),
         check_key_patterns(connection, context),
-        is_watched(connection, identity),
+        has_sentinels(connection, identity),
     )
     .await;
 
@@ -329,7 +329,7 @@ async fn check_abilities(
 
     Ok(Abilities {
         listens: is_subscribed && is_heard,
-        is_watched,
+        has_sentinels,
     })
 }
 
@@ -460,7 +460,7 @@ async fn check_key_patterns(connection: &Connection, context: &Context) -> Resul
 
 /// Whether sentinels watch the server, so that the client can warn if its URL bypasses them. Only a
 /// server that has had a replica lately is asked, because no other can fail over.
-async fn is_watched(connection: &Connection, identity: &Identity) -> bool {
+async fn has_sentinels(connection: &Connection, identity: &Identity) -> bool {
     let replication = identity.replication.as_ref();
     if !replication.is_some_and(|replication| replication.has_backlog) {
         return false;

@@ -101,7 +101,7 @@ impl NodeLog {
 
         // Only a look-up through sentinels gives an epoch. Without one, the URL is a plain address,
         // which could lead back to a primary that the sentinels have replaced.
-        let bypasses_sentinels = found.is_watched && session.endpoint.epoch().is_none();
+        let bypasses_sentinels = found.has_sentinels && session.endpoint.epoch().is_none();
         if bypasses_sentinels && !self.has_warned.bypasses_sentinels {
             self.has_warned.bypasses_sentinels = true;
             telemetry::sentinels_bypassed(&self.name);

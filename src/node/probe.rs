@@ -67,7 +67,7 @@ pub struct ProbedServer {
     /// Whether that is because the server tears pushes.
     pub tears_pushes: bool,
     /// Whether sentinels watch the server.
-    pub is_watched: bool,
+    pub has_sentinels: bool,
     /// Why the server refuses writes, if it does.
     pub refusal: Option<Cause>,
     /// Whether the server hides its run id or its replication ids from the client.
@@ -233,7 +233,7 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
         look_up_time,
         is_polled: !found.listens,
         tears_pushes,
-        is_watched: found.is_watched,
+        has_sentinels: found.has_sentinels,
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,

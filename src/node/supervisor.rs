@@ -23,7 +23,7 @@ use super::{
     context::Context,
     discovery::Discovery,
     error,
-    failover::{Leaving, Member, Primary, Task, TermState},
+    failover::{FinalCounter, Member, Primary, Task, TermState},
     history::KnownServers,
     log::NodeLog,
     timing::{FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD},
@@ -45,8 +45,8 @@ use crate::{
 pub(crate) struct Node {
     name: Arc<str>,
     state: watch::Receiver<NodeState>,
-    /// See [`Leaving`].
-    leaving: watch::Sender<Option<u64>>,
+    /// See [`FinalCounter`].
+    final_counter: watch::Sender<Option<u64>>,
     is_member: watch::Receiver<bool>,
     node_timeout: Duration,
     _supervisor: Owned,
@@ -82,7 +82,7 @@ impl Node {
 
         let initial_state = NodeState::connecting(Down::Connecting.into());
         let (state_sender, state) = watch::channel(initial_state);
-        let (leaving, leaving_receiver) = watch::channel(None);
+        let (final_counter, final_counter_receiver) = watch::channel(None);
         let (is_member_sender, is_member) = watch::channel(false);
 
         let supervisor = Supervisor {
@@ -91,7 +91,7 @@ impl Node {
             context,
             known,
             state: state_sender,
-            leaving: leaving_receiver,
+            final_counter: final_counter_receiver,
             is_member: is_member_sender,
             attempt: started,
             sessions: 0,
@@ -101,7 +101,7 @@ impl Node {
         Self {
             name,
             state,
-            leaving,
+            final_counter,
             is_member,
             node_timeout,
             _supervisor: Owned(task),
@@ -166,10 +166,10 @@ impl Node {
     /// resume. The client must first have restored all its locks and places in queues there, or the
     /// primary could give a held lock away.
     ///
-    /// `reclaimed(session_id)` returns `None` until that is done. Then it returns the highest
-    /// counter that the client has seen on this node, because new fencing tokens must lie above
-    /// that.
-    pub(crate) fn allow_check_in(&self, reclaimed: impl FnOnce(u64) -> Option<u64>) {
+    /// `check_in_counter(session_id)` returns `None` until that is done. Then it returns the
+    /// highest counter that the client has seen on this node, because new fencing tokens must lie
+    /// above that.
+    pub(crate) fn allow_check_in(&self, check_in_counter: impl FnOnce(u64) -> Option<u64>) {
         let state = self.state.borrow();
         let Ok(primary) = state.live() else {
             return;
@@ -178,8 +178,8 @@ impl Node {
             return;
         }
 
-        if let Some(max_counter) = reclaimed(primary.session.id) {
-            primary.set_reclaimed(max_counter);
+        if let Some(max_counter) = check_in_counter(primary.session.id) {
+            primary.allow_check_in(max_counter);
         }
     }
 
@@ -210,7 +210,7 @@ impl Node {
     /// is under way, this follows it first, and checks in with the node's `max_counter`. The client
     /// must never count this node's votes again. Does nothing on a lone server.
     pub(crate) async fn leave(&self, max_counter: u64) {
-        self.leaving.send_replace(Some(max_counter));
+        self.final_counter.send_replace(Some(max_counter));
 
         // An error means that the supervisor has ended, so there is nothing more to wait for.
         let mut is_member = self.is_member.clone();
@@ -286,7 +286,7 @@ struct Supervisor {
     discovery: Discovery,
     known: Arc<KnownServers>,
     state: watch::Sender<NodeState>,
-    leaving: Leaving,
+    final_counter: FinalCounter,
     /// Whether a failover would wait for this client, and could end early if it checked in.
     is_member: watch::Sender<bool>,
     /// When the present connection attempt began.
@@ -520,7 +520,7 @@ impl Supervisor {
             biased;
             end = primary.session.liveness.lost() => end,
             never = self.send_heartbeats(primary) => match never {},
-            end = task.run(member, self.leaving.clone(), on_term) => end,
+            end = task.run(member, self.final_counter.clone(), on_term) => end,
         }
     }
 

@@ -63,7 +63,7 @@ enum Rule {
     /// Only a copy of an open term lets a successor open early.
     OpenCopy,
     /// A member restores its votes before it checks in.
-    Reclaim,
+    Restoring,
     /// A member with this objection does not check in.
     Objection(Objection),
 }
@@ -498,9 +498,9 @@ impl World {
         }
 
         // A request in the step of the check-in would restore the vote in time, and so hide the
-        // lack of `Rule::Reclaim`.
+        // lack of `Rule::Restoring`.
         let has_just_joined = known_serial.is_none();
-        if !has_just_joined || model.has(Rule::Reclaim) {
+        if !has_just_joined || model.has(Rule::Restoring) {
             self.request_vote(client, server);
         }
         Some(())
@@ -568,7 +568,7 @@ impl World {
         }
 
         recovery.awaited[usize::from(client)] = false;
-        primary.key_ttls[usize::from(client)] = if model.has(Rule::Reclaim) {
+        primary.key_ttls[usize::from(client)] = if model.has(Rule::Restoring) {
             member.vote_valid_for
         } else {
             0
@@ -844,7 +844,7 @@ fn each_rule_of_the_failover_is_needed() {
         Rule::Admission,
         Rule::SteadyReplicas,
         Rule::OpenCopy,
-        Rule::Reclaim,
+        Rule::Restoring,
         Rule::Objection(Objection::UnknownMember),
         Rule::Objection(Objection::LongOutage),
         Rule::Objection(Objection::Restart),

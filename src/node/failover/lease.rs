@@ -115,8 +115,8 @@ impl PrimaryLease {
         self.state.borrow()
     }
 
-    /// Notes that a call is being made, so that the primary lease is kept fresh.
-    pub(super) fn need(&self) {
+    /// Notes that the client is not idle, so that look-ups keep the primary lease fresh.
+    pub(super) fn note_use(&self) {
         let now = self.clock.now();
 
         // The background task has to plan anew only if the client was idle.

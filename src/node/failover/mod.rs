@@ -36,5 +36,5 @@ pub(super) use self::{
     member::{Member, TermState},
     primary::Primary,
     takeover::Objection,
-    task::{Leaving, Task},
+    task::{FinalCounter, Task},
 };

@@ -60,8 +60,8 @@ pub(in crate::node) struct Primary {
     pub(super) primary_lease: Arc<PrimaryLease>,
     clock: Clock,
 
-    /// See [`set_reclaimed`](Self::set_reclaimed).
-    reclaimed: OnceLock<u64>,
+    /// See [`allow_check_in`](Self::allow_check_in).
+    check_in_counter: OnceLock<u64>,
     /// See [`set_released`](Self::set_released).
     has_released: AtomicBool,
     /// Asks for an acknowledgement from the replicas.
@@ -143,7 +143,7 @@ impl Primary {
             server,
             primary_lease,
             clock,
-            reclaimed: OnceLock::new(),
+            check_in_counter: OnceLock::new(),
             has_released: AtomicBool::new(false),
             wants_replication: Notify::new(),
             wants_refresh: Notify::new(),
@@ -165,16 +165,16 @@ impl Primary {
 
     /// Lets the client check in, because the server has all its valid votes and its places.
     /// `max_counter` is the highest counter that the node has ever shown.
-    pub(in crate::node) fn set_reclaimed(&self, max_counter: u64) {
-        let is_news = self.reclaimed.set(max_counter).is_ok();
+    pub(in crate::node) fn allow_check_in(&self, max_counter: u64) {
+        let is_news = self.check_in_counter.set(max_counter).is_ok();
         if is_news {
             self.wants_refresh.notify_one();
         }
     }
 
-    /// The counter that was passed to [`set_reclaimed`](Self::set_reclaimed), if that was called.
-    pub(super) fn reclaimed(&self) -> Option<u64> {
-        self.reclaimed.get().copied()
+    /// The counter that was passed to [`allow_check_in`](Self::allow_check_in), if that was called.
+    pub(super) fn check_in_counter(&self) -> Option<u64> {
+        self.check_in_counter.get().copied()
     }
 
     /// Lets the client leave this server's term, because the server has all its releases (R16).
@@ -215,7 +215,7 @@ impl Primary {
         // A lone server has no primary lease. Leaving that alone spares each call two locks.
         let has_lease = self.kind != Kind::Lone;
         if has_lease {
-            self.primary_lease.need();
+            self.primary_lease.note_use();
         }
 
         let call = pin!(self.invoke(invocation, sent_at));

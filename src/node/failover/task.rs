@@ -49,8 +49,9 @@ use crate::{
 /// How many look-ups may be under way: enough for a primary lease, even if each takes that long.
 const MOST_LOOK_UPS: usize = 16;
 
-/// Set once the client has no valid vote and wants to leave: the node's highest counter.
-pub(in crate::node) type Leaving = watch::Receiver<Option<u64>>;
+/// The highest counter that the node has shown to a client that is leaving. It is `None` until the
+/// client has no valid vote and wants to leave.
+pub(in crate::node) type FinalCounter = watch::Receiver<Option<u64>>;
 
 /// The background work for the session of `primary`.
 pub(in crate::node) struct Task<'a> {
@@ -117,14 +118,14 @@ impl Task<'_> {
     pub(in crate::node) async fn run(
         &self,
         member: Option<&mut Member>,
-        leaving: Leaving,
+        final_counter: FinalCounter,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
         let wants_look_up = Notify::new();
         let follow_term = async {
             if let Some(member) = member {
                 return self
-                    .keep_membership(member, leaving, &wants_look_up, report)
+                    .keep_membership(member, final_counter, &wants_look_up, report)
                     .await;
             }
             if self.primary.kind == Kind::Observer {
@@ -248,7 +249,7 @@ impl Task<'_> {
     async fn keep_membership(
         &self,
         member: &mut Member,
-        mut leaving: Leaving,
+        mut final_counter: FinalCounter,
         wants_look_up: &Notify,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
@@ -257,12 +258,13 @@ impl Task<'_> {
         loop {
             let began_at = self.context.clock.now();
 
-            // The counter is set once the client may check in: when the driver has restored all
+            // A check-in reports the node's highest counter, above which the fencing tokens go on.
+            // That counter is set once the client may check in: when the driver has restored all
             // votes, or right away if the client is leaving and has none.
-            let counter_on_leaving = *leaving.borrow_and_update();
-            let max_counter = counter_on_leaving.or(primary.reclaimed());
+            let counter_if_leaving = *final_counter.borrow_and_update();
+            let max_counter = counter_if_leaving.or(primary.check_in_counter());
             let departure =
-                member.begin_refresh(counter_on_leaving.is_some(), primary.has_released());
+                member.begin_refresh(counter_if_leaving.is_some(), primary.has_released());
 
             let outcome = self.refresh(member, max_counter).await;
             let outcome = outcome.as_ref().copied();
@@ -278,7 +280,7 @@ impl Task<'_> {
                     // The refresh has failed, so a failover may be under way. Even an idle client
                     // must now look for the new primary often, because that primary would wait for
                     // it.
-                    primary.primary_lease.need();
+                    primary.primary_lease.note_use();
                     primary.session.liveness.wants_heartbeat.notify_one();
                 }
             }
@@ -291,13 +293,19 @@ impl Task<'_> {
             if !member.is_admitted() || primary.awaits_replicas() {
                 self.prompt_replicas(&member.reading().replication).await;
             }
-            self.next_refresh(member, began_at, &mut leaving).await;
+            self.next_refresh(member, began_at, &mut final_counter)
+                .await;
         }
     }
 
     /// Waits until the refresh after the one begun at `last_began_at` is due. The wait ends early
     /// if the client has news for the record: a look-up, a check-in, or its wish to leave.
-    async fn next_refresh(&self, member: &Member, last_began_at: Time, leaving: &mut Leaving) {
+    async fn next_refresh(
+        &self,
+        member: &Member,
+        last_began_at: Time,
+        final_counter: &mut FinalCounter,
+    ) {
         let due = |confirmation: &Confirmation, now| {
             let interval = member.interval(last_began_at, confirmation.is_idle(now));
             last_began_at.plus(interval)
@@ -305,7 +313,7 @@ impl Task<'_> {
         tokio::select! {
             biased;
             () = self.primary.wants_refresh.notified() => {}
-            Ok(()) = leaving.changed() => {}
+            Ok(()) = final_counter.changed() => {}
             () = self.primary.primary_lease.sleep(due) => {}
         }
     }
@@ -338,7 +346,7 @@ impl Task<'_> {
 
         // A replica that has left may have been promoted, so even an idle client needs look-ups.
         if reading.replication.attachments != member.reading().replication.attachments {
-            primary_lease.need();
+            primary_lease.note_use();
         }
 
         let has_entry = member.handle_refresh(reading, sent_at, max_counter.is_some(), server);

@@ -362,7 +362,7 @@ impl Request {
     /// After a failover, the primary grants no locks until every client has reported this for all
     /// its requests. A report that came too soon would let the primary give away a lock that is
     /// still held.
-    pub(crate) fn is_reclaimed(&self, node: NodeIndex, session_id: u64, now: Time) -> bool {
+    pub(crate) fn is_restored(&self, node: NodeIndex, session_id: u64, now: Time) -> bool {
         let vote = &self.votes[node];
 
         // The request is done if its vote, or its place in the queue, is back. No work relies on a

@@ -68,10 +68,10 @@ fn pending_calls(history: &History) -> BTreeSet<u16> {
             What::Asks(call) => {
                 pending.insert(call);
             }
-            What::Had(call, _)
-            | What::NotHad(call)
+            What::Granted(call, _)
+            | What::FoundTaken(call)
             | What::Failed(call, _)
-            | What::Given(call)
+            | What::GaveUp(call)
             | What::Forgotten(call) => {
                 pending.remove(&call);
             }

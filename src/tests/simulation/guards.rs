@@ -51,9 +51,9 @@ impl Sim {
         }
 
         self.with(|world| {
-            world.note(What::Had(call, token));
+            world.note(What::Granted(call, token));
             let now = world.now();
-            world.call_mut(call).had = Some(now);
+            world.call_mut(call).granted = Some(now);
             world.call_mut(call).changed = now;
 
             world.guards.push(FollowedGuard {
@@ -81,7 +81,7 @@ impl Sim {
     /// Ends a call, dropping its guard if it got one in time.
     pub(super) fn give_up(&self, call: u16, guard: Option<LockGuard>) {
         let Some(guard) = guard else {
-            self.note(What::Given(call));
+            self.note(What::GaveUp(call));
             return;
         };
 

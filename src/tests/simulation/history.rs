@@ -211,7 +211,7 @@ pub(super) struct Call {
     /// When its client was first seen to know that a quorum had recorded its ticket.
     pub(super) recorded: Option<Ms>,
     /// When it got its guard.
-    pub(super) had: Option<Ms>,
+    pub(super) granted: Option<Ms>,
     /// When its ttl or its renewal last changed.
     pub(super) changed: Ms,
     /// The last moment at which its guard was seen to be valid.
@@ -237,7 +237,7 @@ impl Call {
             is_idle: false,
             asked: 0,
             recorded: None,
-            had: None,
+            granted: None,
             changed: 0,
             valid: 0,
         }
@@ -323,15 +323,15 @@ pub(super) enum What {
     /// That future is no longer polled, or was dropped while the ticket is kept.
     Unpolled(u16),
     /// A guard was handed out with this fencing token.
-    Had(u16, u64),
+    Granted(u16, u64),
     /// A try found its lock taken.
-    NotHad(u16),
+    FoundTaken(u16),
     /// `run` has begun its work.
     Works(u16),
     /// The call returned this error.
     Failed(u16, String),
     /// The call was dropped, or left the queue, before it had a guard.
-    Given(u16),
+    GaveUp(u16),
     /// The call is never polled again, although it may have been granted.
     Forgotten(u16),
     /// The guard's release or drop begins.
@@ -412,11 +412,11 @@ impl What {
             | Self::Recorded(call)
             | Self::Polled(call)
             | Self::Unpolled(call)
-            | Self::Had(call, _)
-            | Self::NotHad(call)
+            | Self::Granted(call, _)
+            | Self::FoundTaken(call)
             | Self::Works(call)
             | Self::Failed(call, _)
-            | Self::Given(call)
+            | Self::GaveUp(call)
             | Self::Forgotten(call)
             | Self::Releases(call)
             | Self::Confirmed(call)

@@ -165,7 +165,7 @@ fn world_in_real_time(rng: SeededRng) -> Sim {
 /// for each call.
 fn report_leases(history: &History, reported: &mut BTreeMap<u16, Ms>) {
     for note in &history.notes {
-        let What::Had(number, token) = note.what else {
+        let What::Granted(number, token) = note.what else {
             continue;
         };
         let call = history.call(number);
@@ -327,7 +327,7 @@ fn history_of(leases: &[Lease]) -> History {
         history.calls.push(lease.to_call());
         history.notes.push(Note {
             at: lease.granted_at,
-            what: What::Had(number, lease.token),
+            what: What::Granted(number, lease.token),
         });
         history.notes.push(Note {
             at: lease.last_valid_at,

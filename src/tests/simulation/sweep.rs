@@ -195,7 +195,7 @@ impl Tally {
         self.calls += history.numbered().count();
         self.acquisitions += notes
             .iter()
-            .filter(|note| matches!(note.what, What::Had(..)))
+            .filter(|note| matches!(note.what, What::Granted(..)))
             .count();
 
         // The runs end in any order, on which an exclusive or does not depend.

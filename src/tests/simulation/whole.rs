@@ -20,7 +20,7 @@ impl World {
         let call = self.history.call(number);
         let settings = self.history.settings_of(number);
         let now = self.now();
-        let Some(had) = call.had else { return };
+        let Some(had) = call.granted else { return };
 
         let should_last = call.renewal_interval.is_some() && !call.may_end_by_itself;
         if !should_last || !settings.answers_in_time(call.ttl) {
@@ -114,7 +114,8 @@ impl World {
             + call.notices_loss_within().unwrap_or(0);
 
         let is_recent = |event: Ms| now < event + give_back_time;
-        is_recent(call.had.unwrap_or(now)) || self.servers[node].meddled_at.is_some_and(is_recent)
+        is_recent(call.granted.unwrap_or(now))
+            || self.servers[node].meddled_at.is_some_and(is_recent)
     }
 
     /// Excuses a node: it has a vote from an old snapshot, which stays until it expires.
@@ -231,7 +232,7 @@ impl World {
             }
         }
 
-        call.had.is_some_and(|had| had + spread_time < now)
+        call.granted.is_some_and(|had| had + spread_time < now)
     }
 
     /// L1: reports a "no quorum" error as wrong if a quorum of the nodes was reachable throughout

@@ -331,7 +331,7 @@ impl Worker {
 
         match outcome {
             // The guard has ended by now, whatever the outcome.
-            Some(Ok(())) | None => self.sim.note(What::Given(call)),
+            Some(Ok(())) | None => self.sim.note(What::GaveUp(call)),
             Some(Err(error)) => self.note_failure(call, &error),
         }
     }
@@ -407,7 +407,7 @@ impl Worker {
             }
             Interruption::Drop => {
                 count(DROP);
-                self.note_all(calls, What::Given);
+                self.note_all(calls, What::GaveUp);
                 drop(request);
                 None
             }
@@ -418,7 +418,7 @@ impl Worker {
         match outcome {
             Ok(guard) => self.hold(call, guard, false).await,
             Err(error) if matches!(error.kind(), ErrorKind::Taken { .. }) => {
-                self.sim.note(What::NotHad(call))
+                self.sim.note(What::FoundTaken(call))
             }
             Err(error) => self.note_failure(call, &error),
         }
@@ -485,7 +485,7 @@ impl Worker {
         loop {
             let outcome = match self.rng.pick_weighted(USES) {
                 TicketUse::Leave => return self.leave(call, ticket).await,
-                TicketUse::Drop => return self.sim.note(What::Given(call)),
+                TicketUse::Drop => return self.sim.note(What::GaveUp(call)),
                 TicketUse::Forget => return self.forget(&[call], ticket),
                 TicketUse::AcquireAndCancel => self.acquire_and_cancel(call, &mut ticket).await,
                 TicketUse::AcquireAndNeglect => self.acquire_and_neglect(call, &mut ticket).await,
@@ -553,7 +553,7 @@ impl Worker {
 
     /// Leaves the queue, and does not always wait for the confirmation.
     async fn leave(&mut self, call: u16, ticket: Ticket) {
-        self.sim.note(What::Given(call));
+        self.sim.note(What::GaveUp(call));
 
         let polls = self.rng.pick(&[0, 1, 2, UNLIMITED]);
         match Cut::new(ticket.leave(), polls, call).await {

@@ -545,7 +545,7 @@ impl Examined {
 
         // Only a URL that names the sentinels needs no `address_lag`.
         let url_names_sentinels = !self.server.has_lag;
-        let bypasses_sentinels = self.server.is_watched && !url_names_sentinels;
+        let bypasses_sentinels = self.server.has_sentinels && !url_names_sentinels;
         if bypasses_sentinels {
             let problem = format!(
                 "sentinels watch {node}, and after a failover the old primary calls itself a \

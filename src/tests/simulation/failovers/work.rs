@@ -92,7 +92,7 @@ impl Stage {
     pub(super) fn latest_call_was_granted(&self) -> bool {
         self.sim.with(|world| {
             let latest = world.history.calls.last().unwrap();
-            latest.had.is_some()
+            latest.granted.is_some()
         })
     }
 }

@@ -31,7 +31,7 @@ fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
 
     for note in history.of(call) {
         match note.what {
-            What::Works(_) | What::Had(..) | What::Given(_) | What::Failed(..) => break,
+            What::Works(_) | What::Granted(..) | What::GaveUp(_) | What::Failed(..) => break,
             What::Recorded(_) => {
                 tickets.first_round_ends = Some(note.at + settings.max_in_flight());
                 tickets.look_for_agreement(quorum);
@@ -172,11 +172,11 @@ fn hoarded_grants(history: &History, call: u16) -> Vec<Violation> {
         let mut until = note.at;
 
         match note.what {
-            What::Had(..) | What::Works(_) => break,
+            What::Granted(..) | What::Works(_) => break,
             What::Unpolled(_) | What::Forgotten(_) => {
                 unpolled_since = unpolled_since.or(Some(note.at))
             }
-            What::Polled(_) | What::Given(_) | What::Failed(..) => unpolled_since = None,
+            What::Polled(_) | What::GaveUp(_) | What::Failed(..) => unpolled_since = None,
             What::Votes { node, up_since, .. } => {
                 // The client counts the vote only once the node is past its grace.
                 let grace_start = history.grace_start(call, node, up_since);

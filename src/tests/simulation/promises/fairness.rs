@@ -186,10 +186,10 @@ fn evictions(history: &History, call: u16, stepped_nodes: &BTreeSet<usize>) -> V
 
     for note in history.of(call) {
         match note.what {
-            What::Given(_)
+            What::GaveUp(_)
             | What::Failed(..)
-            | What::NotHad(_)
-            | What::Had(..)
+            | What::FoundTaken(_)
+            | What::Granted(..)
             | What::Works(_) => break,
 
             What::Polled(_) => unused_votes.clear(),

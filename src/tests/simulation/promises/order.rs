@@ -137,7 +137,7 @@ pub(in crate::tests::simulation) fn check_behind(world: &mut World, queue: &[u16
             continue;
         }
         judged(ORDER);
-        if world.history.call(later).had < world.history.call(first).had {
+        if world.history.call(later).granted < world.history.call(first).granted {
             world.broken(
                 ORDER,
                 &[first, later],
@@ -169,7 +169,7 @@ fn fit_together(history: &History, one: u16, other: u16) -> bool {
 /// When a call got its guard, or began its work.
 fn served_at(history: &History, call: u16) -> Option<Ms> {
     let mut notes = history.of(call);
-    let note = notes.find(|note| matches!(note.what, What::Had(..) | What::Works(_)))?;
+    let note = notes.find(|note| matches!(note.what, What::Granted(..) | What::Works(_)))?;
     Some(note.at)
 }
 
@@ -180,9 +180,9 @@ fn waited_until(history: &History, call: u16) -> Ms {
     let end = history.notes[first_note..]
         .iter()
         .find(|note| match note.what {
-            What::Had(other, _)
+            What::Granted(other, _)
             | What::Works(other)
-            | What::Given(other)
+            | What::GaveUp(other)
             | What::Failed(other, _) => other == call,
             What::Crashed(other) => other == client,
             _ => false,

@@ -63,7 +63,7 @@ fn grants(history: &History) -> Vec<Grant> {
 
     for note in &history.notes {
         match note.what {
-            What::Had(call, token) => {
+            What::Granted(call, token) => {
                 let resource = history.call(call).resource;
                 let valid = valid_by_resource.entry(resource).or_default();
                 grants.push(Grant {
@@ -159,7 +159,7 @@ pub(super) fn s2_in_sequence(history: &History) -> Vec<Violation> {
                     to_exceed.insert(call, *earlier);
                 }
             }
-            What::Had(call, token) if !history.call(call).shared => {
+            What::Granted(call, token) if !history.call(call).shared => {
                 held.insert(call, token);
 
                 if let Some(earlier) = to_exceed.get(&call)

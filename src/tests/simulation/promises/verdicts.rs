@@ -21,10 +21,10 @@ pub(super) fn verdicts(history: &History) -> Vec<Violation> {
                 requests.enter_node(call, node);
             }
             What::Out { call, node, .. } => requests.leave_node(call, node),
-            What::Had(call, _) | What::Failed(call, _) | What::Given(call) => {
+            What::Granted(call, _) | What::Failed(call, _) | What::GaveUp(call) => {
                 requests.pending.remove(&call);
             }
-            What::NotHad(call) => {
+            What::FoundTaken(call) => {
                 let was_pending = requests.pending.remove(&call);
                 if was_pending && requests.alone.contains(&call) {
                     let what = format!(

@@ -97,7 +97,7 @@ impl Scenario<'_> {
             while let Some((call, outcome)) = requests.next().await {
                 match outcome {
                     Ok(guard) => {
-                        self.note(What::Had(call, guard.fencing_token()));
+                        self.note(What::Granted(call, guard.fencing_token()));
                         guards.push(guard);
                     }
                     Err(_) => refused += 1,
@@ -157,7 +157,7 @@ impl Scenario<'_> {
         }
 
         for call in &calls {
-            self.note(What::Given(*call));
+            self.note(What::GaveUp(*call));
         }
         drop(tickets);
         let what = load.describe("waiters were dropped at once");

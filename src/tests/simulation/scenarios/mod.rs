@@ -364,7 +364,7 @@ impl Scenario<'_> {
             self.stage.sim.follow(call, &guard);
             self.release(call, guard).await;
         }
-        self.note(What::Given(call));
+        self.note(What::GaveUp(call));
     }
 
     /// Releases a guard, and waits for the confirmation.

@@ -308,7 +308,7 @@ impl Scenario<'_> {
         self.release(first, guard).await;
         self.served_at(pending).await;
         self.let_queue_settle().await;
-        self.note(What::Given(second));
+        self.note(What::GaveUp(second));
     }
 
     /// Sets the counter of `resource` on these nodes above every hint, as a client would after

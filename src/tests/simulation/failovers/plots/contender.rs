@@ -95,7 +95,7 @@ impl Contender {
 
         if as_millis(guard.remaining()) > 0 {
             self.record_validity(call, guard);
-            self.sim.note(What::Had(call, guard.fencing_token()));
+            self.sim.note(What::Granted(call, guard.fencing_token()));
             self.watch_guard(call, guard, end).await;
         }
 
