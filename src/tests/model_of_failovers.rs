@@ -816,7 +816,11 @@ impl Model for Failovers {
 #[test]
 fn s9_a_server_that_can_grant_has_every_valid_vote() {
     let is_deep = std::env::var_os("DEEP").is_some();
-    let depth = if is_deep { usize::MAX } else { DEPTH };
+    let depth = if is_deep {
+        usize::MAX
+    } else {
+        test_support::size(10, DEPTH)
+    };
     let threads = available_parallelism().map_or(1, usize::from);
 
     for delay in [SHORT_DELAY, LONG_DELAY] {

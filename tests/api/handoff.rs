@@ -104,7 +104,7 @@ async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Du
 #[tokio::test(start_paused = true)]
 async fn a_request_that_races_with_a_release_is_notified_of_its_turn() {
     for asked in 0..8 {
-        for told in 0..8 {
+        for told in (0..8).step_by(test_support::size(3, 1)) {
             for millis in [0, 1, 3, 4] {
                 for release_first in [false, true] {
                     let delay = Duration::from_millis(millis);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use redlock_fifo::{FifoRedlock, Ticket};
+use test_support::size;
 use tokio::time::{Instant, sleep};
 
 use crate::rig::{TTL, dies, millis, nodes, patient, secs, unbounded};
@@ -23,7 +24,7 @@ async fn l6_f1_thousands_of_short_requests_are_served_in_order_beside_another_le
     let redlock = unbounded(&nodes(&[10])).await;
     let other = redlock.lock("other", millis(200)).await.unwrap();
     let holder = redlock.lock("r", millis(200)).await.unwrap();
-    let turns = line_up(&redlock, 3000, millis(200))
+    let turns = line_up(&redlock, size(200, 3000), millis(200))
         .await
         .into_iter()
         .map(|mut ticket| {
@@ -41,7 +42,7 @@ async fn l6_f1_thousands_of_short_requests_are_served_in_order_beside_another_le
 async fn l1_a_crowd_on_one_name_delays_neither_a_release_nor_another_name() {
     let redlock = unbounded(&nodes(&[10])).await;
     let holder = redlock.lock("r", TTL).await.unwrap();
-    let _crowd: Vec<_> = (0..5000)
+    let _crowd: Vec<_> = (0..size(1000, 5000))
         .map(|_| tokio::spawn(redlock.lock("r", TTL)))
         .collect();
     sleep(millis(1)).await;
@@ -55,7 +56,7 @@ async fn l1_a_crowd_on_one_name_delays_neither_a_release_nor_another_name() {
 async fn l2_a_waiter_from_far_back_notices_a_holder_that_stops_renewing() {
     let redlock = unbounded(&nodes(&[2])).await;
     let holder = redlock.lock("r", millis(300)).await.unwrap();
-    let mut line = line_up(&redlock, 2000, millis(300)).await;
+    let mut line = line_up(&redlock, size(300, 2000), millis(300)).await;
     let mut last = line.pop().unwrap();
     sleep(secs(1)).await;
     join_all(line.into_iter().map(Ticket::leave)).await;
@@ -71,7 +72,7 @@ async fn f3_the_waiters_of_a_process_that_has_ended_delay_nobody_however_many() 
     let survivor = unbounded(&cluster).await;
     dies(patient(&cluster).fifo_queue_length(None), async |doomed| {
         let holder = doomed.lock("r", secs(1)).await.unwrap();
-        (holder, line_up(&doomed, 1500, secs(1)).await)
+        (holder, line_up(&doomed, size(200, 1500), secs(1)).await)
     })
     .await;
     let died = Instant::now();

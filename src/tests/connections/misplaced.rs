@@ -150,7 +150,7 @@ async fn s11_a_stray_text_is_not_the_id_of_a_sentinel() {
 async fn s11_a_new_client_gets_over_any_one_misplaced_reply() {
     for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
         for misplacement in misplacements() {
-            for chosen in 0..60 {
+            for chosen in (0..60).step_by(test_support::size(7, 1)) {
                 let case = format!("{topology:?}, reply {chosen}, {misplacement:?}");
                 let cluster = MemoryDeployment::replicated(topology);
                 let mut replies = 0..;

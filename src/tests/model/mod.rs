@@ -19,6 +19,8 @@ mod server;
 mod shared;
 mod world;
 
+use test_support::{is_full_size, size};
+
 use self::{
     explore::{Findings, explore, walk},
     promises::Promise,
@@ -26,13 +28,13 @@ use self::{
     server::Lie,
 };
 
-/// Searches each scenario for about `states`, and fails if a promise is broken or a sight is
-/// missing.
+/// Searches each scenario for about `states`, and fails if a promise is broken or, at full size,
+/// a sight is missing.
 fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -> Findings) {
     let states = if std::env::var_os("DEEP").is_some() {
         100 * states
     } else {
-        states
+        size(states / 50, states)
     };
 
     let mut failures = Vec::new();
@@ -43,7 +45,8 @@ fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -
             "{name}: {} states, depth {}",
             findings.states, findings.depth
         );
-        if !findings.broken.is_empty() || !findings.unseen.is_empty() {
+        let lacks_sights = is_full_size() && !findings.unseen.is_empty();
+        if !findings.broken.is_empty() || lacks_sights {
             failures.push(format!("{name}: {findings:?}"));
         }
     }

@@ -50,18 +50,18 @@ fn simulation_keeps_every_promise() {
     expected.extend(faults::HARMLESS);
     expected.extend(count::EXPECTED);
 
-    sweep(run::run, 120, &expected);
+    sweep(run::run, &expected);
 }
 
 #[test]
 fn simulation_of_failovers_keeps_one_holder_tokens_and_order() {
-    sweep(failovers::run, 200, failovers::EXPECTED);
+    sweep(failovers::run, failovers::EXPECTED);
 }
 
 #[test]
 fn simulation_replays_a_seed_exactly() {
     for run in [run::run, failovers::run] {
-        for seed in 0..4 {
+        for seed in 0..test_support::size(1, 4) {
             let first = format!("{:#?}", run(seed).history);
             let second = format!("{:#?}", run(seed).history);
 

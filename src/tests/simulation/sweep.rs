@@ -23,8 +23,11 @@ use crate::proto::id::digest;
 /// The costliest runs take half a minute. One that takes this long has a task that spins.
 const STUCK: Duration = Duration::from_secs(240);
 
-/// How many seeds the test suite runs. `tests/sweeps` runs thousands.
-const SEEDS: u64 = 50;
+/// How many seeds a plain `cargo test` runs.
+const FEW_SEEDS: u64 = 4;
+
+/// How many seeds CI runs. Every expected case must occur in a sweep of this size or more.
+const ENOUGH_SEEDS: u64 = 300;
 
 /// How many failed seeds are reported in full, unless `TOLD` is set.
 const TOLD: usize = 3;
@@ -32,16 +35,16 @@ const TOLD: usize = 3;
 /// How many of the seeds that break a promise are listed in the summary.
 const LISTED: usize = 8;
 
-/// Runs the seeds that the environment selects, or else the first [`SEEDS`].
+/// Runs the seeds that the environment selects, or else the first few.
 ///
 /// # Panics
 ///
 /// If a run breaks a promise or panics. Also if an `expected` case never occurs, provided that the
-/// sweep has at least `enough` seeds.
+/// sweep has [`ENOUGH_SEEDS`].
 ///
 /// `BROKEN=promise` turns this around for a deliberate bug; see `tests/mutants`. The sweep then
 /// ends as soon as that promise is broken, and panics if it never is.
-pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
+pub(super) fn sweep(run: fn(u64) -> Outcome, expected: &[&str]) {
     let seeds = selected_seeds();
     let must_break = env::var("BROKEN").ok();
 
@@ -69,14 +72,18 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
 
     match must_break {
         Some(promise) => tally.expect_broken(&promise),
-        None => tally.expect_kept(&seeds, enough, expected),
+        None => tally.expect_kept(&seeds, expected),
     }
 }
 
 /// `SEEDS` seeds, beginning at `SEED`. `SEED` alone selects one seed.
 fn selected_seeds() -> Range<u64> {
     let first = number_from_env("SEED");
-    let default_count = if first.is_some() { 1 } else { SEEDS };
+    let default_count = if first.is_some() {
+        1
+    } else {
+        test_support::size(FEW_SEEDS, ENOUGH_SEEDS)
+    };
     let count = number_from_env("SEEDS").unwrap_or(default_count);
 
     let first = first.unwrap_or(0);
@@ -223,8 +230,8 @@ impl Tally {
         self.broken.contains_key(promise)
     }
 
-    /// Prints the results. Panics if a run has failed, or if `enough` runs lack an `expected` case.
-    fn expect_kept(&self, seeds: &Range<u64>, enough: u64, expected: &[&str]) {
+    /// Prints the results. Panics if a run has failed, or if enough runs lack an `expected` case.
+    fn expect_kept(&self, seeds: &Range<u64>, expected: &[&str]) {
         let mut missing = expected.to_vec();
         missing.retain(|case| !self.counts.contains_key(*case));
 
@@ -236,7 +243,7 @@ impl Tally {
         assert!(failed == 0, "broken in {failed} seeds\n{}", self.summary());
 
         // A short sweep may miss a rare case by chance.
-        if self.runs >= enough {
+        if self.runs >= ENOUGH_SEEDS {
             assert!(
                 missing.is_empty(),
                 "never occurred, so nothing of it was tested: {missing:#?}"

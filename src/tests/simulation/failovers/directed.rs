@@ -103,7 +103,7 @@ fn broken_promises(
 ) -> Vec<&'static str> {
     let mut broken = Vec::new();
 
-    for seed in 0..3 {
+    for seed in 0..test_support::size(1, 3) {
         let history = run::in_virtual_time(seed, async {
             let mut stage = Stage::new(setup, SeededRng::new(seed)).await;
             let tasks = script(&mut stage).await;
@@ -940,7 +940,7 @@ fn l9_the_releases_of_the_oldest_requests_are_repeated_and_keep_their_holds() {
         tick.release().await.unwrap();
 
         let mut newer = Vec::new();
-        for number in 0..CAPACITY + 100 {
+        for number in 0..test_support::size(100, CAPACITY + 100) {
             let request = redlock.lock(format!("fresh {number}"), ttl);
             newer.push(tokio::spawn(request.run(|_| async {})));
         }
