@@ -384,6 +384,8 @@ pub(super) enum What {
     Paused(usize),
     /// This client runs again.
     Resumed(usize),
+    /// This client's waiting calls end, even those that nobody polls: it shuts down, or drops them.
+    Stops(usize),
     /// This client is killed.
     Crashed(usize),
     /// These calls broke a promise, in the way described.

@@ -16,7 +16,7 @@ use super::{
     count::{self, Counts},
     ending::{self, SHUTDOWN_ENDS_WITHIN},
     faults::{self, ONE_MORE, OTHER_LISTS, RATE},
-    history::{History, Ms, NOBODY, Settings, Violation, WHOLE_RUN},
+    history::{History, Ms, NOBODY, Settings, Violation, WHOLE_RUN, What},
     life::{self, Part},
     promises,
     rng::{self, SeededRng},
@@ -382,8 +382,15 @@ fn spawn_workers(
     }
 
     if rng.is(6) {
-        let Process { redlock, life } = &processes[rng.index(processes.len())];
-        let shutdown = shut_down_amid_work(redlock.clone(), rng.fork(), end - sim.now());
+        let client = rng.index(processes.len());
+        let Process { redlock, life } = &processes[client];
+        let shutdown = shut_down_amid_work(
+            sim.clone(),
+            client,
+            redlock.clone(),
+            rng.fork(),
+            end - sim.now(),
+        );
         tasks.push(life.spawn(Part::Callers, shutdown));
     }
 
@@ -391,9 +398,16 @@ fn spawn_workers(
 }
 
 /// Shuts a client down while it works, sometimes twice, and does not always wait for it.
-async fn shut_down_amid_work(redlock: FifoRedlock, mut rng: SeededRng, within: Ms) {
+async fn shut_down_amid_work(
+    sim: Sim,
+    client: usize,
+    redlock: FifoRedlock,
+    mut rng: SeededRng,
+    within: Ms,
+) {
     sleep(rng.millis(within)).await;
     count::count("shutdown amid the work");
+    sim.note(What::Stops(client));
 
     let polls = rng.pick(&[0, 1, 2, UNLIMITED]);
     let _ = Cut::new(redlock.shutdown(Duration::MAX), polls, NOBODY).await;

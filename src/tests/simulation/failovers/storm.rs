@@ -19,7 +19,13 @@ use crate::{
     FifoRedlock, LeaseLost, LockGuard,
     proto::timing::as_millis,
     tests::simulation::{
-        chaos, history::Ms, life::Life, rng::SeededRng, run::Process, work::Worker, world::Sim,
+        chaos,
+        history::{Ms, What},
+        life::Life,
+        rng::SeededRng,
+        run::Process,
+        work::Worker,
+        world::Sim,
     },
 };
 
@@ -87,6 +93,7 @@ fn end_process(stage: &mut Stage, client: usize) {
 
     stage.sim.with(|world| {
         world.fault(CHURN, format!("client {client}, killed: {is_killed}"));
+        world.note(What::Stops(client));
         chaos::resume(world, client);
         if is_killed {
             chaos::die(world, client, String::new());
@@ -105,7 +112,8 @@ fn end_process(stage: &mut Stage, client: usize) {
 fn start_work(stage: &mut Stage, client: usize, end: Ms) -> JoinHandle<()> {
     let Process { redlock, life } = stage.processes[client].clone();
     let worker = Worker::of_every_kind(&stage.sim, client, &redlock, stage.rng.fork(), &TTLS, end);
-    let own_lock = keep_own_lock(stage.sim.clone(), redlock, client, stage.rng.fork());
+    let sim = stage.sim.clone();
+    let own_lock = keep_own_lock(sim.clone(), redlock, client, stage.rng.fork());
 
     spawn_caller(&life, async move {
         tokio::select! {
@@ -113,6 +121,8 @@ fn start_work(stage: &mut Stage, client: usize, end: Ms) -> JoinHandle<()> {
             () = worker.run() => {}
             () = own_lock => {}
         }
+        // The worker has taken its forgotten requests with it.
+        sim.note(What::Stops(client));
     })
 }
 

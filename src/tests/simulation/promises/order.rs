@@ -173,7 +173,7 @@ fn served_at(history: &History, call: u16) -> Option<Ms> {
     Some(note.at)
 }
 
-/// When a call was served, was dropped, failed, or died with its client.
+/// When a call was served, was dropped, failed, or ended with its client.
 fn waited_until(history: &History, call: u16) -> Ms {
     let client = history.call(call).client;
     let first_note = history.index[usize::from(call)][0];
@@ -184,7 +184,7 @@ fn waited_until(history: &History, call: u16) -> Ms {
             | What::Works(other)
             | What::GaveUp(other)
             | What::Failed(other, _) => other == call,
-            What::Crashed(other) => other == client,
+            What::Crashed(other) | What::Stops(other) => other == client,
             _ => false,
         });
     end.map_or(Ms::MAX, |note| note.at)
