@@ -172,6 +172,8 @@ async fn hold_own_lock(sim: &Sim, client: usize, guard: &LockGuard) {
         };
         if why == LeaseLost::ShutDown {
             sim.with(|world| world.left_to_expire.insert(client, promised));
+            // Work that ignores the loss keeps its guard.
+            sleep(Duration::from_millis(promised.saturating_sub(sim.now()))).await;
         }
         return;
     }
