@@ -142,7 +142,10 @@ pub enum Down {
     #[cfg_attr(not(feature = "tls"), allow(dead_code))]
     #[error("the server does not answer the TLS handshake (if this port has no TLS, use redis://)")]
     NoTlsReply,
-    #[error("the server requires a client certificate (set tls_client_pem)")]
+    #[error(
+        "the server refuses the TLS handshake, probably for lack of a client certificate (set \
+         tls_client_pem)"
+    )]
     NoClientCertificate,
     /// A new client without TLS has timed out. Some TLS ports ignore plain text.
     #[error("the port may be blocked, or expect TLS (rediss://): {0}")]

@@ -237,9 +237,11 @@ fn is_full(error: &RedisError) -> bool {
     error.to_string().contains("max number of clients")
 }
 
-/// Whether the server has sent the TLS alert for a missing client certificate.
+/// Whether the server has sent the TLS alert for a missing client certificate. TLS 1.2 has only a
+/// general alert for that.
 fn wants_certificate(error: &RedisError) -> bool {
-    error.to_string().contains("CertificateRequired")
+    let text = error.to_string();
+    text.contains("CertificateRequired") || text.contains("HandshakeFailure")
 }
 
 /// Whether the server accepted the connection, and then closed it.

@@ -162,6 +162,11 @@ pub(crate) async fn probe(target: Target, context: Context) -> Probe {
         }
     }
 
+    // This explains whatever else has failed.
+    if discovery.has_foreign_seed().await {
+        server = Err(WrongServer::SeveralServers.into());
+    }
+
     let sentinels = discovery.survey().await;
     Probe {
         node: discovery.name(),
@@ -210,9 +215,6 @@ async fn examine(discovery: &Discovery, context: &Context) -> Result<ProbedServe
 
     // Behind a load balancer, two clients could each get a lock from a different server.
     expect_one_server(&endpoint, &found.run_id, context).await?;
-    if discovery.has_foreign_seed().await {
-        return Err(WrongServer::SeveralServers.into());
-    }
 
     let replicas = match &found.replication {
         Some(replication) => replication.replicas.as_slice(),

@@ -244,23 +244,23 @@ impl Cluster {
         Err(failure)
     }
 
-    /// Whether one of the seeds leads to a server outside this cluster.
+    /// Whether the seeds lead to a member of a cluster, and also to a server outside that cluster.
     #[cfg(feature = "cli")]
     pub(super) async fn has_foreign_seed(&self) -> bool {
-        let known = self.last_topology();
-        let is_foreign = |reply: Result<View<ClusterVoter>, Cause>| match reply {
-            Ok(view) => {
-                let ids = &view.voter.topology.member_ids;
-                !ids.is_empty() && !ids.iter().any(|id| known.member_ids.contains(id))
-            }
-            Err(cause) => cause == error::unknown("cluster|slots"),
+        let queries = self.seed_lines().into_iter().map(|line| self.ask(line));
+        let replies = futures::future::join_all(queries).await;
+        let Some(member) = replies.iter().flatten().next() else {
+            return false;
         };
 
-        let queries = self.seed_lines().into_iter().map(|line| self.ask(line));
-        futures::future::join_all(queries)
-            .await
-            .into_iter()
-            .any(is_foreign)
+        let known_ids = &member.voter.topology.member_ids;
+        replies.iter().any(|reply| match reply {
+            Ok(view) => {
+                let ids = &view.voter.topology.member_ids;
+                !ids.is_empty() && !ids.iter().any(|id| known_ids.contains(id))
+            }
+            Err(cause) => *cause == error::unknown("cluster|slots"),
+        })
     }
 
     /// Like [`ask_known`](Self::ask_known), but an error names the member and its `role`.

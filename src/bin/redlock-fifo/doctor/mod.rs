@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlock_fifo::{
     Builder,
-    unstable::{self, Probe, Sentinels},
+    unstable::{self, Cause, Down, Probe, Sentinels},
 };
 use tokio::time::timeout;
 
@@ -213,6 +213,12 @@ fn check_sentinels(sentinels: &Sentinels, report: &mut Report) {
 
 /// Reports sentinels that could not agree on a failover, or that this could not be checked.
 fn check_sentinel_quorum(sentinels: &Sentinels, report: &mut Report) {
+    // Sentinels with the same id ignore each other, and that cause is reported on its own.
+    let is_shared_id = |cause: &Cause| matches!(cause, Cause::Down(Down::SharedId(_)));
+    if sentinels.failures.iter().any(is_shared_id) {
+        return;
+    }
+
     if sentinels.without_quorum > 0 {
         let problem = format!(
             "{} of {} sentinels reach too few others for a failover (SENTINEL CKQUORUM)",

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_fifo::{Error, FifoRedlock, LockGuard, LockRequest};
+use redlock_fifo::{Error, FifoRedlock, LockGuard, LockRequest, NodeHealth};
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpid, getppid, setsid},
@@ -350,6 +350,14 @@ async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
     let health = redlock.health();
     if !health.is_ready() {
         notify(format!("waiting for the servers, which are {health}"));
+
+        // A first attempt to connect may still be under way, and only its failure shows the cause.
+        sleep(CONNECT_TIMEOUT).await;
+        let health = redlock.health();
+        let mut problems = health.nodes().iter().filter_map(NodeHealth::problem);
+        if !health.is_ready() && problems.any(|problem| problem.resumes_in().is_none()) {
+            notify(format!("the servers are still {health}"));
+        }
         return;
     }
 
