@@ -67,11 +67,13 @@ async fn f2_the_wait_after_an_outage_does_not_use_up_the_default_time_limit() {
     for outage in OUTAGES {
         let cluster = servers(1).await;
         let client = connect(&cluster).await;
-        let guard = client.lock("r", TTL).await.unwrap();
+        let guard = client.lock("r", 3 * TTL).await.unwrap();
         let waiters = [(); 3].map(|()| tokio::spawn(client.lock("r", TTL).run(|_| async {})));
         sleep(millis(100)).await;
 
-        outage(&cluster, millis(10_700));
+        // The queue stands still beyond the limit of 12 s, but no longer than the wait.
+        outage(&cluster, secs(11));
+        sleep(millis(12_400)).await;
         drop(guard);
         for waiter in waiters {
             waiter.await.unwrap().unwrap();
