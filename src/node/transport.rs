@@ -139,11 +139,10 @@ impl Endpoint {
         }
     }
 
-    /// Dials only `ip`, and not the address that answers first. Connecting fails if the host does not
-    /// have that address.
+    /// Dials only `ip`, and not the address that answers first.
     pub(super) fn narrow_to(&mut self, ip: SocketAddr) {
         if let Self::Own { resolved, .. } = self {
-            resolved.retain(|address| *address == ip);
+            *resolved = vec![ip];
         }
     }
 

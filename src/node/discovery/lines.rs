@@ -19,7 +19,7 @@ use redis::{Cmd, Value};
 use tokio::time::timeout;
 
 use crate::{
-    error::Cause,
+    error::{Cause, Down},
     node::{
         context::Context,
         error,
@@ -190,6 +190,9 @@ impl Lines {
             endpoint.resolve(&context).await?;
             lock(&resolved).insert(server, endpoint.resolved().to_vec());
             if let Some(ip) = ip {
+                if !endpoint.resolved().contains(&ip) {
+                    return Err(Down::Dns(format!("the name no longer leads to {ip}")).into());
+                }
                 endpoint.narrow_to(ip);
             }
             endpoint.open_resolved(&context).await

@@ -149,9 +149,11 @@ impl<V: Voter> Poll<V> {
             .collect();
         let first_lasting = lasting.first().copied();
 
-        // Waiting cannot help if the other voters are too few for a majority.
+        // Waiting cannot help if the other voters are too few for a majority. A voter with several
+        // lines fails on each, so then the lines are counted.
+        let line_count = self.views.len() + self.repeats.len() + self.failures.len();
         if let Some(error) = first_lasting
-            && !Quorum::of(self.voter_count).possible_without(lasting.len())
+            && !Quorum::of(self.voter_count.max(line_count)).possible_without(lasting.len())
         {
             return error.clone();
         }

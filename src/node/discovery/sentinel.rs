@@ -1,6 +1,9 @@
 //! The look-up through sentinels: the primary is the server that a majority of all sentinels names.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicUsize, Ordering},
+};
 
 use redis::{Value, cmd};
 
@@ -21,8 +24,7 @@ use crate::{
 /// How many polls one look-up makes at most.
 const ROUNDS: usize = 4;
 
-/// The most connections to one address, however many sentinels it may lead to. A name with more
-/// IP addresses gets one for each.
+/// The most connections to one address, however many sentinels it may lead to.
 pub(super) const MOST_LINES: usize = 24;
 
 /// The sentinels that watch one node.
@@ -101,11 +103,12 @@ impl SentinelGroup {
                 // A sentinel that has restarted under a new id may have been counted twice, so the
                 // majority must hold in a second poll of the same sentinels.
                 if let Some(view) = self.ask_again(&poll).await {
+                    self.drop_spare_lines(&poll, &lines);
                     return Ok(Endpoint::new(view.primary, None, view.known_as));
                 }
             } else {
-                let may_reach_others = self.renew_lines(&poll, lines_per_address)
-                    || has_new_line(&lines, &self.each_line(1));
+                let may_reach_others = has_new_line(&lines, &self.each_line(1))
+                    || self.renew_lines(&poll, &lines, lines_per_address);
                 if !may_reach_others {
                     break;
                 }
@@ -115,23 +118,45 @@ impl SentinelGroup {
         Err(self.failure(&poll))
     }
 
-    /// About `lines_per_address` lines to each address, but at least one to each of its IP addresses.
+    /// The first `lines_per_address` lines to each address, or to each IP address of a name that has
+    /// several.
     pub(super) fn each_line(&self, lines_per_address: usize) -> Vec<Line<'_>> {
-        let mut lines = Vec::new();
-        for address in &self.addresses {
-            let firsts = self.lines.refresh(address);
-            for number in 0..(lines_per_address / firsts.len()).max(1) {
-                lines.extend(firsts.iter().map(|first| Line { number, ..*first }));
-            }
+        let firsts: Vec<_> = self
+            .addresses
+            .iter()
+            .flat_map(|address| self.lines.refresh(address))
+            .collect();
+        let numbered = |number| firsts.iter().map(move |first| Line { number, ..*first });
+        (0..lines_per_address).flat_map(numbered).collect()
+    }
+
+    /// Goes back to one line for each IP address of a name, if that was enough for the majority in `poll`.
+    fn drop_spare_lines(&self, poll: &Poll<Sentinel<'_>>, lines: &[Line<'_>]) {
+        if !are_by_ip(lines) || answering_addresses(poll) < poll.views().len() {
+            return;
         }
-        lines
+
+        self.lines_per_address.store(1, Ordering::Relaxed);
+        for line in lines.iter().filter(|line| line.number > 0) {
+            self.lines.hang_up(*line);
+        }
     }
 
     /// Prepares the lines for the next poll, after `poll` has found no majority with
     /// `lines_per_address`. Returns whether the next poll may reach other sentinels.
-    fn renew_lines(&self, poll: &Poll<Sentinel<'_>>, lines_per_address: usize) -> bool {
-        // Together, the addresses need one line for each sentinel that exists.
-        let needed = poll.voter_count().div_ceil(self.addresses.len());
+    fn renew_lines(
+        &self,
+        poll: &Poll<Sentinel<'_>>,
+        lines: &[Line<'_>],
+        lines_per_address: usize,
+    ) -> bool {
+        // Together, the addresses need one line for each sentinel that exists. The IP addresses of a
+        // name may be load balancers, so those that answer must make up for the others.
+        let addresses = match answering_addresses(poll) {
+            answering if answering > 0 && are_by_ip(lines) => answering,
+            _ => lines.len() / lines_per_address,
+        };
+        let needed = poll.voter_count().div_ceil(addresses);
         let needed = needed.min(MOST_LINES);
         self.lines_per_address.store(needed, Ordering::Relaxed);
 
@@ -253,15 +278,30 @@ impl SentinelGroup {
     }
 }
 
+/// Whether any of the `lines` is to one of several IP addresses of a name.
+fn are_by_ip(lines: &[Line<'_>]) -> bool {
+    lines.iter().any(|line| line.ip.is_some())
+}
+
+/// Over how many different addresses the sentinels in `poll` have replied.
+fn answering_addresses(poll: &Poll<Sentinel<'_>>) -> usize {
+    let destinations = poll.views().map(|view| view.voter.line.destination());
+    destinations.collect::<BTreeSet<_>>().len()
+}
+
 /// The error for a poll that lacks sentinels because different addresses have given the same id.
 pub(super) fn shared_id(poll: &Poll<Sentinel<'_>>) -> Option<Cause> {
     if !poll.failures().is_empty() {
         return None;
     }
 
+    // One sentinel may well have an address of each IP version.
+    let is_ipv6 = |line: Line<'_>| line.ip.is_some_and(|ip| ip.is_ipv6());
     let has_twin = |one: &&Sentinel<'_>| {
         poll.views().any(|other| {
-            other.voter.id == one.id && other.voter.line.destination() != one.line.destination()
+            other.voter.id == one.id
+                && other.voter.line.destination() != one.line.destination()
+                && is_ipv6(other.voter.line) == is_ipv6(one.line)
         })
     };
     let twin = poll.repeats().iter().find(has_twin)?;

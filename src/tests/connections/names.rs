@@ -8,6 +8,7 @@ use crate::{
     node::HASH_SLOTS,
     testing::{
         MemoryDeployment, Topology,
+        resp::bulk,
         server::{ServerId, ServerMode},
     },
 };
@@ -89,6 +90,16 @@ async fn l1_two_silent_sentinels_of_a_name_do_not_hide_the_other_three() {
         set_silent(&cluster, silent, false);
         assert_no_pause(&client).await;
     }
+
+    // The further lines of a time without a majority do not stay.
+    set_silent(&cluster, &SENTINELS[..3], true);
+    sleep(secs(5)).await;
+    set_silent(&cluster, &SENTINELS[..3], false);
+    sleep(secs(5)).await;
+    assert_eq!(
+        SENTINELS.map(|server| connections(&cluster, server)),
+        [1; 5]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,6 +111,24 @@ async fn l1_a_client_finds_the_sentinels_that_a_name_has_gained() {
 
     set_addresses(&cluster, &SENTINELS[2..]);
     set_silent(&cluster, &SENTINELS[..2], true);
+    assert_no_pause(&client).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_one_load_balancer_of_a_name_makes_up_for_the_others() {
+    let cluster = five_sentinels();
+    set_addresses(&cluster, &SENTINELS[..3]);
+    set_silent(&cluster, &SENTINELS[1..3], true);
+
+    // Each connection to the first address leads to another sentinel.
+    super::tap(&cluster, |_, exchange, reply| {
+        if exchange.words == ["SENTINEL", "myid"] {
+            *reply = Ok(bulk(format!("{:040}", exchange.connection % 5)));
+        }
+    });
+
+    let client = client(&cluster, SENTINEL_URL);
+    drop(client.lock("r", TTL).await.unwrap());
     assert_no_pause(&client).await;
 }
 
@@ -120,7 +149,7 @@ async fn sentinels_that_share_an_id_are_named_as_the_cause() {
     let cluster = five_sentinels();
     super::tap(&cluster, |_, exchange, reply| {
         if exchange.words == ["SENTINEL", "myid"] {
-            *reply = Ok(crate::testing::resp::bulk("a".repeat(40)));
+            *reply = Ok(bulk("a".repeat(40)));
         }
     });
 
