@@ -35,7 +35,6 @@ struct SessionSnapshot {
 pub(super) struct Changes {
     /// The nodes that have a new connection.
     pub(super) reconnected: PerNode<NodeIndex>,
-
     /// The nodes whose clocks have just been found to be ahead.
     pub(super) clocks_ahead: PerNode<NodeIndex>,
 }
@@ -73,7 +72,6 @@ pub(super) fn diff(before: &[NodeSnapshot], nodes: &Nodes) -> Option<Changes> {
     }
 
     let mut changes = Changes::default();
-
     for (node, (before, after)) in before.iter().zip(&after).enumerate() {
         if after.is_clock_ahead && !before.is_clock_ahead {
             changes.clocks_ahead.push(node);
