@@ -8,8 +8,12 @@ use std::{
     collections::BTreeMap,
     env,
     io::{self, BufRead, BufReader},
+    panic,
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -47,6 +51,9 @@ const PROGRESS: usize = 10;
 
 /// The promises that can be checked from the reports.
 const PROMISES: &[&str] = &["S1", "S2", "S6", "S7", "S8"];
+
+/// The line by which a process reports a panic.
+const PANICKED: &str = "panicked";
 
 /// A lease as its process reports it, in one line of its output.
 #[derive(Clone, Copy)]
@@ -115,6 +122,11 @@ async fn client_process() {
         return;
     };
     thread::spawn(exit_with_parent);
+    // Tokio would catch the panic of a task, and the other tasks would carry on.
+    panic::set_hook(Box::new(|panic| {
+        eprintln!("{panic}");
+        println!("\n{PANICKED}");
+    }));
 
     let redlock = FifoRedlock::builder()
         .nodes([urls])
@@ -212,6 +224,7 @@ struct Clients {
     processes: Vec<Child>,
     /// By process id and call.
     leases: Arc<Mutex<BTreeMap<(u32, u16), Lease>>>,
+    has_panicked: Arc<AtomicBool>,
 }
 
 impl Clients {
@@ -221,6 +234,7 @@ impl Clients {
             urls,
             processes: Vec::new(),
             leases: Arc::default(),
+            has_panicked: Arc::default(),
         };
         clients.processes = (0..PROCESSES).map(|_| clients.spawn()).collect();
 
@@ -241,6 +255,7 @@ impl Clients {
         let process_id = child.id();
         let output = BufReader::new(child.stdout.take().unwrap());
         let leases = self.leases.clone();
+        let has_panicked = self.has_panicked.clone();
         thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
                 if let Some(lease) = Lease::from_line(&line) {
@@ -248,6 +263,8 @@ impl Clients {
                         .lock()
                         .unwrap()
                         .insert((process_id, lease.call), lease);
+                } else if line == PANICKED {
+                    has_panicked.store(true, Ordering::Relaxed);
                 }
             }
         });
@@ -285,6 +302,8 @@ impl Clients {
     /// Waits for progress, and validates all leases so far.
     async fn check(&self) {
         self.wait_for_progress().await;
+        let has_panicked = self.has_panicked.load(Ordering::Relaxed);
+        assert!(!has_panicked, "a client process has panicked");
 
         let leases: Vec<Lease> = self.leases.lock().unwrap().values().copied().collect();
         let history = history_of(&leases);

@@ -607,7 +607,8 @@ impl Worker {
         let mut kept = KeptFutures::new();
 
         while self.sim.now() < until && guard.is_held() {
-            let left = until - self.sim.now();
+            // On real servers, the clock has moved since the check above.
+            let left = until.saturating_sub(self.sim.now());
             let longest_rest = self.rng.pick(&[5, 50, 4000]).min(left);
             let rest = self.rng.millis(longest_rest);
             tokio::select! {
