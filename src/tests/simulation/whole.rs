@@ -20,7 +20,7 @@ impl World {
         let call = self.history.call(number);
         let settings = self.history.settings_of(number);
         let now = self.now();
-        let Some(had) = call.granted else { return };
+        let Some(granted) = call.granted else { return };
 
         let should_last = call.renewal_interval.is_some() && !call.may_end_by_itself;
         if !should_last || !settings.answers_in_time(call.ttl) {
@@ -30,7 +30,7 @@ impl World {
         // A fault at any time in this window may have cost the lease.
         let longest_window = call.longest_ttl + settings.ephemeral_ttl + 2 * settings.node_timeout;
         let window = (now - call.asked).min(longest_window);
-        let last_ttl_began = had.max(now.saturating_sub(call.longest_ttl));
+        let last_ttl_began = granted.max(now.saturating_sub(call.longest_ttl));
 
         let could_renew = |node: &usize| {
             let server = &self.servers[*node];
@@ -232,7 +232,8 @@ impl World {
             }
         }
 
-        call.granted.is_some_and(|had| had + spread_time < now)
+        call.granted
+            .is_some_and(|granted| granted + spread_time < now)
     }
 
     /// L1: reports a "no quorum" error as wrong if a quorum of the nodes was reachable throughout
