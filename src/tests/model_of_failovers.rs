@@ -6,7 +6,7 @@
 //! [`World::refresh`], because its absolute times would make every state a new one. For the same
 //! reason, each time in a state is a timer that counts down, or an age.
 //!
-//! The suite follows all runs of [`DEPTH`] steps, and `DEEP=1` all runs of any length.
+//! `FULL_SIZE=1` follows all runs of [`DEPTH`] steps, and `DEEP=1` all runs of any length.
 
 use std::{thread::available_parallelism, time::Duration};
 

@@ -72,7 +72,7 @@ async fn f3_the_waiters_of_a_process_that_has_ended_delay_nobody_however_many() 
     let survivor = unbounded(&cluster).await;
     dies(patient(&cluster).fifo_queue_length(None), async |doomed| {
         let holder = doomed.lock("r", secs(1)).await.unwrap();
-        (holder, line_up(&doomed, size(200, 1500), secs(1)).await)
+        (holder, line_up(&doomed, 1500, secs(1)).await)
     })
     .await;
     let died = Instant::now();

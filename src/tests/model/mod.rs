@@ -19,7 +19,7 @@ mod server;
 mod shared;
 mod world;
 
-use test_support::{is_full_size, size};
+use test_support::size;
 
 use self::{
     explore::{Findings, explore, walk},
@@ -31,7 +31,7 @@ use self::{
 /// Searches each scenario for about `states`, and fails if a promise is broken or, at full size,
 /// a sight is missing.
 fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -> Findings) {
-    let states = if std::env::var_os("DEEP").is_some() {
+    let budget = if std::env::var_os("DEEP").is_some() {
         100 * states
     } else {
         size(states / 50, states)
@@ -40,12 +40,12 @@ fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -
     let mut failures = Vec::new();
     for scenario in scenarios {
         let name = scenario.name;
-        let findings = search(&scenario, states);
+        let findings = search(&scenario, budget);
         println!(
             "{name}: {} states, depth {}",
             findings.states, findings.depth
         );
-        let lacks_sights = is_full_size() && !findings.unseen.is_empty();
+        let lacks_sights = budget >= states && !findings.unseen.is_empty();
         if !findings.broken.is_empty() || lacks_sights {
             failures.push(format!("{name}: {findings:?}"));
         }

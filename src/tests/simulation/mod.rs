@@ -50,12 +50,13 @@ fn simulation_keeps_every_promise() {
     expected.extend(faults::HARMLESS);
     expected.extend(count::EXPECTED);
 
-    sweep(run::run, &expected);
+    sweep(run::run, 4, &expected);
 }
 
 #[test]
 fn simulation_of_failovers_keeps_one_holder_tokens_and_order() {
-    sweep(failovers::run, failovers::EXPECTED);
+    // Many of these runs are short, so it takes more of them to meet a crash and a queue.
+    sweep(failovers::run, 16, failovers::EXPECTED);
 }
 
 #[test]

@@ -20,11 +20,9 @@ use super::{
 };
 use crate::proto::id::digest;
 
-/// The costliest runs take half a minute. One that takes this long has a task that spins.
+/// The costliest runs take half a minute when optimized. One that takes this long has a task that
+/// spins.
 const STUCK: Duration = Duration::from_secs(240);
-
-/// How many seeds a plain `cargo test` runs.
-const FEW_SEEDS: u64 = 4;
 
 /// How many seeds CI runs. Every expected case must occur in a sweep of this size or more.
 const ENOUGH_SEEDS: u64 = 300;
@@ -35,7 +33,7 @@ const TOLD: usize = 3;
 /// How many of the seeds that break a promise are listed in the summary.
 const LISTED: usize = 8;
 
-/// Runs the seeds that the environment selects, or else the first few.
+/// Runs the seeds that the environment selects, or else the first `few_seeds`.
 ///
 /// # Panics
 ///
@@ -44,8 +42,8 @@ const LISTED: usize = 8;
 ///
 /// `BROKEN=promise` turns this around for a deliberate bug; see `tests/mutants`. The sweep then
 /// ends as soon as that promise is broken, and panics if it never is.
-pub(super) fn sweep(run: fn(u64) -> Outcome, expected: &[&str]) {
-    let seeds = selected_seeds();
+pub(super) fn sweep(run: fn(u64) -> Outcome, few_seeds: u64, expected: &[&str]) {
+    let seeds = selected_seeds(few_seeds);
     let must_break = env::var("BROKEN").ok();
 
     let pool = Pool::start(run, seeds.clone());
@@ -77,12 +75,12 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, expected: &[&str]) {
 }
 
 /// `SEEDS` seeds, beginning at `SEED`. `SEED` alone selects one seed.
-fn selected_seeds() -> Range<u64> {
+fn selected_seeds(few_seeds: u64) -> Range<u64> {
     let first = number_from_env("SEED");
     let default_count = if first.is_some() {
         1
     } else {
-        test_support::size(FEW_SEEDS, ENOUGH_SEEDS)
+        test_support::size(few_seeds, ENOUGH_SEEDS)
     };
     let count = number_from_env("SEEDS").unwrap_or(default_count);
 

@@ -15,9 +15,6 @@ pub use server::Server;
 /// Chooses the size of a large test: `small` for a plain `cargo test`, which is not optimized, and
 /// `full` if `FULL_SIZE` is set, as in CI.
 pub fn size<T>(small: T, full: T) -> T {
-    if is_full_size() { full } else { small }
-}
-
-pub fn is_full_size() -> bool {
-    std::env::var_os("FULL_SIZE").is_some()
+    let is_full_size = std::env::var_os("FULL_SIZE").is_some();
+    if is_full_size { full } else { small }
 }

@@ -924,7 +924,8 @@ fn a_restarted_primary_is_not_reported_as_a_failover() {
     });
 }
 
-/// Far more releases than a client keeps come between the stall of the replicas and the failover.
+/// Many releases come between the stall of the replicas and the failover. At full size, they are
+/// more than a client keeps.
 #[test]
 fn l9_the_releases_of_the_oldest_requests_are_repeated_and_keep_their_holds() {
     let ttl = secs(6);
