@@ -10,7 +10,7 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use redlock_fifo::FifoRedlock;
+use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -36,18 +36,21 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
         Err(_redis_is_down) => return StatusCode::SERVICE_UNAVAILABLE,
     };
 
-    // The task goes on if the caller hangs up. `run` stops the payment if the lock is lost.
-    let payment = tokio::spawn(async move {
-        match guard.run(|_lease| charge(id)).await {
-            Ok(Ok(())) => StatusCode::OK,
-            Ok(Err(_declined)) => StatusCode::PAYMENT_REQUIRED,
-            Err(lost) => {
-                eprintln!("invoice {id} may be half paid: {lost}");
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-        }
-    });
+    // The task goes on if the caller hangs up.
+    let payment = tokio::spawn(settle(id, guard));
     payment.await.expect("the payment has panicked")
+}
+
+async fn settle(id: u64, guard: LockGuard) -> StatusCode {
+    // `run` stops the payment if the lock is lost.
+    match guard.run(|_lease| charge(id)).await {
+        Ok(Ok(())) => StatusCode::OK,
+        Ok(Err(_declined)) => StatusCode::PAYMENT_REQUIRED,
+        Err(lost) => {
+            eprintln!("invoice {id} may be half paid: {lost}");
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
+    }
 }
 
 /// A payment waits for the bank, and is counted then.
