@@ -75,7 +75,8 @@ impl Builder {
     ///
     /// A client assumes at least three sentinels, and needs a majority. If you run fewer, or more
     /// than the URL lists, give their number as in `?sentinel_count=5`. A socket's URL takes the
-    /// parameters `db`, `user` and `pass`. Any other parameter is refused.
+    /// parameters `db`, `user` and `pass`. `family=0` is ignored, and any other parameter is
+    /// refused.
     ///
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
     pub fn nodes<Shape>(mut self, urls: impl IntoUrls<Shape>) -> Self {
@@ -153,7 +154,7 @@ impl Builder {
 
     /// How long a request waits in total, even if the queue is moving. Round trips to the nodes
     /// count, and so does a restart grace. Zero means one attempt, as in
-    /// [`try_lock`](crate::FifoRedlock::try_lock).
+    /// [`try_lock`](crate::FifoRedlock::try_lock), except that a busy lock gives `TimedOut`.
     ///
     /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A
     /// request can override this with

@@ -2,10 +2,10 @@
 //!
 //! | variable | default | meaning |
 //! |---|---|---|
-//! | `LOCK_NODES` | nodes in memory | the URL of your Redis |
+//! | `LOCK_NODES` | nodes in memory | the URL of your Redis; required if any other `LOCK_…` is set |
 //! | `LOCK_RESTART_GRACE` | `30s` | set `0s` in CI and Compose, or a new Redis grants no lock for 30 s |
 //! | other `LOCK_…` | | the other keys of `redlock_fifo::Config`, such as `LOCK_PASSWORD` |
-//! | `TTL` | `10s` | how long a crashed replica blocks an account |
+//! | `TTL` | `10s` | how long a crashed replica blocks an account; set `30s` to keep the leader through a crash of Redis |
 //! | `LISTEN` | `127.0.0.1:3000` | the address to serve on |
 //! | `DATABASE` | in memory | an SQLite file, which all replicas must share |
 //! | `TICK` | `60s` | the interval between two reports |
