@@ -233,9 +233,12 @@ pub(super) fn attachments(replication: &Replication, stats: &str) -> Option<Stri
     Some(format!("{replicas}/{full_syncs}/{partial_syncs}"))
 }
 
-/// Whether this reply to `INFO server` comes from the incarnation `run_id`.
-pub(super) fn has_run_id(reply: &Value, run_id: &str) -> bool {
-    text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
+/// Whether this reply to `INFO server` comes from the incarnation `run_id`; `None` if it is another
+/// command's reply.
+pub(super) fn has_run_id(reply: &Value, run_id: &str) -> Option<bool> {
+    let server = text(reply).ok()?;
+    field(&server, "redis_version")?;
+    Some(field(&server, "run_id") == Some(run_id))
 }
 
 /// The text of a reply to `INFO`.

@@ -210,7 +210,7 @@ impl Session {
     /// same.
     pub(super) fn expect_same_incarnation(&self, reply: &Value) -> Result<(), Cause> {
         if let Some(run_id) = &self.found.run_id
-            && info::has_run_id(reply, run_id)
+            && self.expect_shape(info::has_run_id(reply, run_id))?
         {
             return Ok(());
         }

@@ -382,7 +382,8 @@ async fn send_to_incarnation(
     let mut replies = manager.send_packed_commands(&pipeline, 0, count).await?;
 
     let server = replies.pop();
-    if !server.is_some_and(|server| info::has_run_id(&server, run_id)) {
+    let is_same = server.and_then(|server| info::has_run_id(&server, run_id));
+    if is_same != Some(true) {
         return Err((ErrorKind::Io, "the server may have restarted").into());
     }
     Ok(replies)

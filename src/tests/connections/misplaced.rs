@@ -7,7 +7,7 @@ use redis::Value;
 use test_support::{events::Listener, told};
 use tokio::time::sleep;
 
-use super::{TTL, connect, is_request, millis, secs, servers, tap};
+use super::{GRACE, TTL, connect, is_request, millis, secs, servers, tap};
 use crate::{
     FifoRedlock,
     testing::{
@@ -92,6 +92,24 @@ async fn s11_a_heartbeat_of_the_wrong_shape_ends_the_session() {
             assert_eq!(session_id(), 2, "{command}");
         }
     }
+}
+
+/// After a `NOSCRIPT`, the client asks whether the server is still the same.
+#[tokio::test(start_paused = true)]
+async fn s11_a_stray_text_does_not_pass_for_another_server() {
+    let cluster = servers(1).await;
+    let builder = FifoRedlock::builder().memory(&cluster);
+    let client = builder.restart_grace(GRACE).connect().await.unwrap();
+
+    let mut strays = [Err("NOSCRIPT".to_owned()), Ok(bulk("a torn push"))].into_iter();
+    tap(&cluster, move |_, exchange, reply| {
+        let is_chosen = is_request(exchange) || exchange.words == ["INFO", "server"];
+        if is_chosen && let Some(stray) = strays.next() {
+            *reply = stray;
+        }
+    });
+
+    drop(client.lock("r", TTL).wait_timeout(secs(2)).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
