@@ -83,8 +83,9 @@ pub(super) const VOIDING: &[Fault] = &[
             "L6",
             "C4",
             "whole lease",
+            "verdicts",
         ],
-        why: "The holder counts on its lease for longer than the nodes keep it.",
+        why: "The holder counts on its lease for longer than the nodes keep it, and waiters avoid a node whose clock has run far ahead.",
     },
     Fault {
         name: FLUSH,
