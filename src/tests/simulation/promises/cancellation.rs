@@ -10,7 +10,7 @@ use crate::{
     proto::timing::{RETURN_TIME, as_millis},
     tests::simulation::{
         count::{excused, judged},
-        history::{History, Ms, Out, Violation, What},
+        history::{Call, History, Ms, Out, Violation, What},
     },
 };
 
@@ -226,10 +226,12 @@ fn judge_unused_votes(
 
     // A vote is known only over a healthy route, and after an outage the turn comes later (R4).
     let wait_after_outage = as_millis(RETURN_TIME) + settings.node_timeout;
+    let answered_since = answered_since(history, call);
     let was_hoarded_at = |at: Ms| {
         let known_votes = votes.iter().filter_map(|(&node, &voted)| {
             let healthy_since = history.healthy_since(call, node, at)?;
-            Some(voted.max(healthy_since + wait_after_outage))
+            let returned = healthy_since.max(answered_since);
+            Some(voted.max(returned + wait_after_outage))
         });
         quorum_since(known_votes, settings.quorum).is_some_and(|known| is_too_long(known, at))
     };
@@ -243,6 +245,23 @@ fn judge_unused_votes(
         "call {call} has had a quorum of the votes since {granted} ms, and nobody took them"
     );
     Some(Violation::new("C4", unpolled.end, &[call], what))
+}
+
+/// Since when the client of call `number` has certainly had replies in time over healthy routes. With
+/// a very short ttl, all commands of a request time out. To its client, that is an outage, which ends
+/// only with the replies to a later request.
+fn answered_since(history: &History, number: u16) -> Ms {
+    let call = history.call(number);
+    let settings = history.settings_of(number);
+
+    let has_timed_out = |other: &Call| {
+        other.client == call.client && other.asked < call.asked && !settings.suit(other)
+    };
+    if history.calls.iter().any(has_timed_out) {
+        call.recorded.unwrap_or(call.asked)
+    } else {
+        0
+    }
 }
 
 /// The time by which a quorum of `times` has come.
