@@ -207,6 +207,9 @@ fn answers_in_time(state: &mut NetworkState, host: usize, server: ServerId) -> b
     let link = state.link(host, server);
     let is_link_sound = link.loss == 0 && !link.blocks_commands && !link.blocks_replies;
 
+    // A proxy may have moved the connection to another server, before the client has noticed.
+    let is_connected = connections(state, host, server).next().is_some();
+
     // A message that was delayed earlier still holds up those behind it.
     let soon = state.fleet.now() + Duration::from_millis(INTERVAL);
     let is_congested = connections(state, host, server).any(|connection| {
@@ -218,6 +221,7 @@ fn answers_in_time(state: &mut NetworkState, host: usize, server: ServerId) -> b
     });
 
     is_link_sound
+        && is_connected
         && !is_congested
         && state.fleet.is_running(server)
         && !state.fleet.servers[server].refuses_writes
