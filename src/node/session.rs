@@ -8,7 +8,7 @@
 //! *incarnation* is one server process, from its start to its end.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -104,14 +104,23 @@ impl Session {
         counts_push: Option<CountsPush>,
     ) -> Result<Option<Self>, Cause> {
         let liveness = Arc::new(Liveness::default());
+        let incarnation = Arc::new(OnceLock::new());
         let listens = counts_push.is_some();
-        let on_push =
-            counts_push.map(|counts| on_push(context.clone(), id, liveness.clone(), counts));
+        let on_push = counts_push.map(|counts| {
+            on_push(
+                context.clone(),
+                id,
+                incarnation.clone(),
+                liveness.clone(),
+                counts,
+            )
+        });
 
         let Some(mut connection) = endpoint.connect(context, on_push).await? else {
             return Ok(None);
         };
         let found = handshake::handshake(&connection, context, listens).await?;
+        incarnation.get_or_init(|| found.incarnation.id);
 
         // A supplied connection may reconnect to a process that no handshake has examined.
         connection.tie_to(found.run_id.as_deref())?;
@@ -397,17 +406,22 @@ impl Drop for EndOnDrop<'_> {
 type CountsPush = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// Returns the handler that passes a session's pushes on to the driver. It also ends the session
-/// when the connection closes.
+/// when the connection closes. The server's `incarnation` is set after the handshake.
 fn on_push(
     context: Context,
     session_id: u64,
+    incarnation: Arc<OnceLock<Option<u64>>>,
     liveness: Arc<Liveness>,
     counts_push: CountsPush,
 ) -> OnPush {
     Box::new(move |push| {
         match push.kind {
             PushKind::Disconnection => liveness.lose(SessionEnd::Broken),
-            PushKind::Message if counts_push() => deliver(&push, session_id, &context),
+            PushKind::Message if counts_push() => {
+                if let Some(&incarnation) = incarnation.get() {
+                    deliver(&push, session_id, incarnation, &context);
+                }
+            }
             _ => {}
         }
         Ok(())
@@ -415,9 +429,9 @@ fn on_push(
 }
 
 /// Passes a message on to the driver, if it is a script's push to this client.
-fn deliver(info: &PushInfo, session_id: u64, context: &Context) {
+fn deliver(info: &PushInfo, session_id: u64, incarnation: Option<u64>, context: &Context) {
     let payload = message(&context.channel, info);
-    if let Some(push) = payload.and_then(codec::push) {
+    if let Some(push) = payload.and_then(|payload| codec::push(payload, incarnation)) {
         context.inbox.push(Pushed {
             node: context.index,
             session_id,

@@ -28,8 +28,8 @@
 --           {'error', message}; the other commands still run
 --         `ms blocked` is the time until whatever blocks the request expires.
 --         `list` names the owners of the votes. 0 means no list, and n means the nth reply's list.
--- pushes  '<expiry> <counter> <id>' announces a vote (R3).
---         '0 <counter> <id>' prompts the request to query the node.
+-- pushes  '<incarnation> <expiry> <counter> <id>' announces a vote (R3).
+--         '<incarnation> 0 <counter> <id>' prompts the request to query the node.
 
 -- The function that runs each command.
 local HANDLERS = {

@@ -147,9 +147,10 @@ local function lease_period_of(id)
   return tonumber(string.match(id, '^[%x-]+:%x+:(%d+):'))
 end
 
--- Queues a message to the client of `id`: its place with this expiry has got a vote.
+-- Queues a message to the client of `id`: its place with this expiry has got a vote. The client
+-- that loads the script defines INCARNATION, which names this server's process.
 local function push(lock, id, expiry, counter)
-  local text = digits(expiry) .. ' ' .. digits(counter) .. ' ' .. id
+  local text = INCARNATION .. ' ' .. digits(expiry) .. ' ' .. digits(counter) .. ' ' .. id
   lock.pushes[#lock.pushes + 1] = { channel = channel_of(id), text = text }
 end
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use redis::Value;
 
 use super::{
-    lua::{self, Message},
+    lua::{self, Loaded, Message},
     resp::{Response, bulk, count},
     server::{
         Fleet, PORT, ReplicationState, SERVICE, Server, ServerId, ServerMode, Shard, host_name,
@@ -49,8 +49,8 @@ impl Fleet {
         call: &[&str],
         subscribers: impl Fn(&str) -> usize,
     ) -> (Response, Vec<Message>) {
-        let script = match self.find_script(index, hash, call) {
-            Ok(script) => script,
+        let loaded = match self.find_script(index, hash, call) {
+            Ok(loaded) => loaded,
             Err(refusal) => return (Err(refusal), Vec::new()),
         };
 
@@ -58,18 +58,18 @@ impl Fleet {
 
         // Tests count the calls that locks cost, so connecting and background refreshes are left
         // out.
-        if !matches!(script, Script::Handshake | Script::Term) {
+        if !matches!(loaded.script, Script::Handshake | Script::Term) {
             server.calls += 1;
         }
 
         let micros = server.micros(now);
         let denied = server.denied_to_scripts;
         let access = |words: &[&str]| self.access(index, now, words);
-        lua::run(script, call, micros, denied, subscribers, access)
+        lua::run(loaded, call, micros, denied, subscribers, access)
     }
 
     /// The script that `EVALSHA hash call…` runs, if this server may run it.
-    fn find_script(&self, index: ServerId, hash: &str, call: &[&str]) -> Result<Script, String> {
+    fn find_script(&self, index: ServerId, hash: &str, call: &[&str]) -> Result<Loaded, String> {
         if let [key_count, first_key, ..] = call
             && *key_count != "0"
         {
@@ -238,19 +238,16 @@ impl Server {
 
     /// `SCRIPT LOAD`, for the crate's own scripts. Returns the hash of `code`.
     fn load_script(&mut self, code: &str) -> Response {
-        // A client may append a comment that names the server's incarnation, which changes the
-        // hash.
-        let script = Script::ALL
-            .into_iter()
-            .find(|script| code.starts_with(script.code()))
-            .ok_or("ERR memory nodes run only the scripts of redlock-fifo")?;
-        let hash = if code == script.code() {
-            script.hash().to_owned()
-        } else {
-            sha1(code)
+        let loaded =
+            Loaded::parse(code).ok_or("ERR memory nodes run only the scripts of redlock-fifo")?;
+
+        // The hash of a script that is not pinned is known, and costly to compute without optimization.
+        let hash = match loaded.incarnation {
+            0 => loaded.script.hash().to_owned(),
+            _ => sha1(code),
         };
 
-        self.scripts.insert(hash.clone(), script);
+        self.scripts.insert(hash.clone(), loaded);
         Ok(bulk(hash))
     }
 }

@@ -26,9 +26,9 @@ redis = {
 KEYS, ARGV = {}, {}
 local function forbid(_, name) error('a script may not use the global variable ' .. name, 2) end
 setmetatable(_G, { __index = forbid, __newindex = forbid })
-return function(script, ...)
+return function(script, incarnation, ...)
   command, KEYS, ARGV = ...
-  return script()
+  return script(incarnation)
 end
 "#;
 
@@ -43,11 +43,34 @@ pub(crate) struct Message {
     pub(crate) payload: String,
 }
 
+/// A script that a client has loaded, and the value that it has given to `INCARNATION`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Loaded {
+    pub(crate) script: Script,
+    pub(crate) incarnation: u64,
+}
+
+impl Loaded {
+    /// Recognizes the `source` of one of the crate's scripts.
+    pub(super) fn parse(source: &str) -> Option<Self> {
+        let rest = source.strip_prefix("local INCARNATION = '")?;
+        let (incarnation, code) = rest.split_once("'\n")?;
+        let script = Script::ALL
+            .into_iter()
+            .find(|script| script.code() == code)?;
+        let incarnation = incarnation.parse().ok()?;
+        Some(Self {
+            script,
+            incarnation,
+        })
+    }
+}
+
 /// Runs a script on a server whose clock reads `micros`. `call` is what follows the hash in
 /// `EVALSHA`, and `denied` is a command that scripts may not call. `subscribers` returns how many
 /// clients listen on a channel, and `access` runs a command on the keys.
 pub(crate) fn run(
-    script: Script,
+    loaded: Loaded,
     call: &[&str],
     micros: u64,
     denied: Option<&str>,
@@ -75,7 +98,7 @@ pub(crate) fn run(
     };
 
     let outcome = INTERPRETER.with(|interpreter| match interpreter {
-        Ok(interpreter) => interpreter.run(script, call, &mut command),
+        Ok(interpreter) => interpreter.run(loaded, call, &mut command),
         Err(error) => Err(error.clone()),
     });
     (outcome.map_err(error_reply), messages)
@@ -110,7 +133,9 @@ impl Interpreter {
 
         let mut scripts = Vec::new();
         for script in Script::ALL {
-            let chunk = lua.load(script.code()).set_name("script");
+            // One compiled copy serves all servers, so it takes the incarnation as an argument.
+            let source = format!("local INCARNATION = ...\n{}", script.code());
+            let chunk = lua.load(source).set_name("script");
             scripts.push(chunk.into_function()?);
         }
 
@@ -121,10 +146,10 @@ impl Interpreter {
         })
     }
 
-    /// Runs `script` with the keys and arguments in `call`. `command` runs its Redis commands.
+    /// Runs a script with the keys and arguments in `call`. `command` runs its Redis commands.
     fn run(
         &self,
-        script: Script,
+        loaded: Loaded,
         call: &[&str],
         command: &mut dyn FnMut(&[&str]) -> Outcome,
     ) -> mlua::Result<Value> {
@@ -133,12 +158,15 @@ impl Interpreter {
         };
         let keys = self.lua.create_sequence_from(keys.iter().copied())?;
         let args = self.lua.create_sequence_from(args.iter().copied())?;
-        let script = &self.scripts[script as usize];
+        let script = &self.scripts[loaded.script as usize];
+        let incarnation = loaded.incarnation.to_string();
 
         // `command` borrows a server, so Lua may use it only within a scope.
         self.lua.scope(|scope| {
             let pcall = scope.create_function_mut(|lua, words| pcall(lua, words, command))?;
-            let result = self.sandbox.call((script, pcall, keys, args))?;
+            let result = self
+                .sandbox
+                .call((script, incarnation, pcall, keys, args))?;
             Ok(from_lua(result))
         })
     }

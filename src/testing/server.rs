@@ -9,11 +9,8 @@ use std::{
     time::Duration,
 };
 
-use super::store::Store;
-use crate::{
-    node::codec::Script,
-    runtime::{Clock, MEMORY_EPOCH_MILLIS, Rng},
-};
+use super::{lua::Loaded, store::Store};
+use crate::runtime::{Clock, MEMORY_EPOCH_MILLIS, Rng};
 
 /// A server's index in its [`Fleet`].
 pub(crate) type ServerId = usize;
@@ -62,7 +59,7 @@ pub(crate) struct Server {
     pub(crate) announced_as: ServerId,
     pub(crate) run_id: u128,
     /// The scripts that have been loaded, by their hashes.
-    pub(crate) scripts: BTreeMap<String, Script>,
+    pub(crate) scripts: BTreeMap<String, Loaded>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

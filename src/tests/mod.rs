@@ -55,6 +55,10 @@ fn run(
 ) -> (Value, Vec<Message>) {
     let words = Vec::from_iter(words.iter().map(String::as_str));
     let access = |words: &[&str]| store.command((micros / 1000) as i64, words);
+    let script = lua::Loaded {
+        script,
+        incarnation: 0,
+    };
     let (reply, messages) = lua::run(script, &words, micros, None, subscribers, access);
     let result = CallNumber::default().accept(reply.expect("no script fails"));
     (result.expect("the call's number"), messages)

@@ -170,15 +170,19 @@ fn listed_id(value: &Value) -> Option<Listed> {
     Some(Listed::new(identity, kind))
 }
 
-/// Parses a message that a script has published to the client: `<expiry> <counter> <id>`.
-pub(crate) fn push(payload: &str) -> Option<Push> {
-    let mut parts = payload.splitn(3, ' ');
+/// Parses a message that a script has published to a session with the server `incarnation`:
+/// `<incarnation> <expiry> <counter> <id>`.
+pub(crate) fn push(payload: &str, incarnation: Option<u64>) -> Option<Push> {
+    let mut parts = payload.splitn(4, ' ');
+    let sender: u64 = parts.next()?.parse().ok()?;
     let expiry = digits(parts.next()?)?;
     let counter = digits(parts.next()?)?;
     let request = uuid_of(parts.next()?)?;
 
-    // A push with an expiry of 0 grants nothing, and only prompts the request.
-    let expiry = (expiry > 0).then(|| ServerTime::from_millis(expiry));
+    // A push with an expiry of 0 grants nothing, and only prompts the request. So does a push from
+    // another server, to which a proxy has switched the connection (S9).
+    let is_same_server = sender == incarnation.unwrap_or(0);
+    let expiry = (expiry > 0 && is_same_server).then(|| ServerTime::from_millis(expiry));
     Some(Push {
         request,
         expiry,

@@ -30,10 +30,16 @@ impl Script {
     pub(in crate::node) const PRELOADED: [Self; 4] =
         [Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
-    /// The script without its comments.
+    /// The script without its comments, and without the line that defines `INCARNATION`.
     pub(crate) fn code(self) -> &'static str {
         static CODES: LazyLock<[String; 6]> = LazyLock::new(|| Script::ALL.map(Script::assemble));
         &CODES[self as usize]
+    }
+
+    /// The script as it is loaded, with the `incarnation` of the server that it is pinned to.
+    fn source(self, incarnation: Option<u64>) -> String {
+        let incarnation = incarnation.unwrap_or(0);
+        format!("local INCARNATION = '{incarnation}'\n{}", self.code())
     }
 
     /// Joins the script's files, without their comments and indentation.
@@ -75,18 +81,18 @@ impl Script {
     /// The name by which a server knows the script.
     pub(crate) fn hash(self) -> &'static str {
         static HASHES: LazyLock<[String; 6]> =
-            LazyLock::new(|| Script::ALL.map(|script| sha1(script.code())));
+            LazyLock::new(|| Script::ALL.map(|script| sha1(&script.source(None))));
         &HASHES[self as usize]
     }
 
     /// The command that loads the script.
     pub(crate) fn load(self) -> Cmd {
-        load(self.code())
+        load(&self.source(None))
     }
 }
 
-/// A copy of a script, with a comment that names one incarnation of a server. No other server knows
-/// its hash, so a proxy cannot pass a call on to another server unnoticed.
+/// A copy of a script that names one incarnation of a server. No other server knows its hash, and
+/// its pushes carry that name, so a proxy cannot switch to another server unnoticed.
 #[derive(Debug)]
 pub(in crate::node) struct PinnedScript {
     script: Script,
@@ -96,11 +102,10 @@ pub(in crate::node) struct PinnedScript {
 
 impl PinnedScript {
     pub(in crate::node) fn of(script: Script, incarnation: Option<u64>) -> Self {
-        let code = Self::code(script, incarnation);
         Self {
             script,
             incarnation,
-            hash: sha1(&code),
+            hash: sha1(&script.source(incarnation)),
         }
     }
 
@@ -109,12 +114,7 @@ impl PinnedScript {
     }
 
     pub(in crate::node) fn load(&self) -> Cmd {
-        load(&Self::code(self.script, self.incarnation))
-    }
-
-    fn code(script: Script, incarnation: Option<u64>) -> String {
-        let incarnation = incarnation.unwrap_or(0);
-        format!("{}\n-- {incarnation:x}", script.code())
+        load(&self.script.source(self.incarnation))
     }
 }
 

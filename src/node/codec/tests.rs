@@ -342,7 +342,7 @@ fn a_tag_goes_before_each_key_and_before_nothing_else() {
 fn a_push_is_read_strictly() {
     let request = Uuid::from_u128(7);
     assert_eq!(
-        push(&format!("5 9 {ID}")),
+        push(&format!("3 5 9 {ID}"), Some(3)),
         Some(Push {
             request,
             expiry: Some(ServerTime::from_millis(5)),
@@ -351,15 +351,17 @@ fn a_push_is_read_strictly() {
     );
     for payload in [
         "",
-        "5",
-        "5 9",
-        "5 9 a:b",
-        "-5 9 ID",
-        "+5 9 ID",
-        "5 9007199254740992 ID",
-        "a b ID",
+        "3 5",
+        "3 5 9",
+        "5 9 ID",
+        "3 5 9 a:b",
+        "3 -5 9 ID",
+        "3 +5 9 ID",
+        "3 5 9007199254740992 ID",
+        "3 a b ID",
+        "a 5 9 ID",
     ] {
-        assert_eq!(push(&payload.replace("ID", ID)), None, "{payload}");
+        assert_eq!(push(&payload.replace("ID", ID), Some(3)), None, "{payload}");
     }
 }
 
@@ -403,7 +405,8 @@ proptest! {
     ) {
         let whole = Value::Array(values.clone());
         let _ = (shards(&whole, 0).is_some(), host_and_port(&whole), record::parse(whole.clone()));
-        let _ = (time(&whole), answers(whole), values.iter().filter_map(text).find_map(push));
+        let _ = (time(&whole), answers(whole));
+        let _ = values.iter().filter_map(text).find_map(|text| push(text, None));
         let answer = [Value::Array([bulk(&word)].into_iter().chain(values).collect())];
         let _ = (report(&answer), page(&answer), revoked(&answer));
         if let Ok(Reply::Voted { counter: ticket, .. } | Reply::Waiting { ticket, .. }) = replies(&answer)[0] {

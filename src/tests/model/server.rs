@@ -225,7 +225,7 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
     let mut reply = reply.ok_or(Cause::Late);
     let mut pushes: Vec<Push> = messages
         .iter()
-        .map(|message| codec::push(&message.payload).expect("a push"))
+        .map(|message| codec::push(&message.payload, None).expect("a push"))
         .collect();
 
     if lie == Lie::TellsNobody {

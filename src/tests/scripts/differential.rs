@@ -193,7 +193,7 @@ impl Pair {
 
         let heard = messages.iter().filter(|message| message.channel == channel);
         let pushes: Vec<_> = heard
-            .filter_map(|message| codec::push(&message.payload))
+            .filter_map(|message| codec::push(&message.payload, None))
             .collect();
         assert_eq!(self.real.pushes(), pushes, "after {:#?}", self.past);
     }

@@ -122,7 +122,7 @@ impl Subject {
         let mut next = || {
             let message = self.listener.recv_response().expect("a message");
             let [_, _, payload]: [String; 3] = from_redis_value(message).expect("a message");
-            (payload != "end").then(|| codec::push(&payload).expect("a push"))
+            (payload != "end").then(|| codec::push(&payload, None).expect("a push"))
         };
         std::iter::from_fn(&mut next).collect()
     }

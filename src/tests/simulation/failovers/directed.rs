@@ -270,6 +270,35 @@ fn s9_no_proxy_gives_a_second_holder() {
     }
 }
 
+/// The replica lacks the handoff to client 1. When client 0 repeats its release there, the new
+/// primary serves client 2, whose subscription a proxy has moved.
+#[test]
+fn s9_a_push_from_another_server_grants_nothing() {
+    assert_kept(USUAL, async |stage| {
+        let first = stage.contend(0, RESOURCE, TTL, 500);
+        pass(100).await;
+        let second = stage.start_lasting_rival(1);
+        pass(100).await;
+        let third = stage.start_rival(2);
+        pass(250).await;
+        stage.stall_replicas(60_000);
+        pass(100).await;
+
+        stage.network.change(|state| {
+            stage.promote_and_announce(state, REPLICA);
+            for client in [0, 2] {
+                for connection in routes::connections(state, client, PRIMARY) {
+                    connection.server = REPLICA;
+                }
+            }
+        });
+
+        // Any call shows the switch to client 0.
+        drop(stage.redlock(0).try_lock("other", secs(1)).await);
+        vec![first, second, third]
+    });
+}
+
 /// The holder's address never moves. This shows that the validators can see two holders.
 #[test]
 fn s9_does_not_hold_if_an_address_moves_far_too_late() {
