@@ -325,9 +325,8 @@ impl Primary {
             return;
         };
 
-        // If the server hides its replication, a proxy may have replaced it.
         let outcome = if shows_replication {
-            self.expect_no_replica(&info)
+            self.expect_same_replication(&info)
         } else {
             self.session.expect_same_incarnation(&info)
         };
@@ -336,15 +335,25 @@ impl Primary {
         }
     }
 
-    /// Ends the session unless this reply to `INFO replication` proves that the server is still alone.
+    /// Ends the session unless this reply to `INFO replication` proves that the server is still alone,
+    /// and still the same.
     ///
     /// A server that has got a replica can fail over. The client needs a new session, in which it
     /// registers as a member, so that a successor will wait for it.
-    fn expect_no_replica(&self, reply: &Value) -> Result<(), Cause> {
+    fn expect_same_replication(&self, reply: &Value) -> Result<(), Cause> {
         let replication = self.session.expect_shape(info::replication(reply))?;
         if self.kind.is_outdated_by(&replication) {
             self.session.liveness.lose(SessionEnd::Replicated);
             return Err(SessionEnd::Replicated.into());
+        }
+
+        // A proxy may have switched to a server that has the same scripts. On a supplied connection,
+        // each call checks the run id instead.
+        let at_handshake = self.session.found.replication.as_ref();
+        let is_same_stream = at_handshake.is_some_and(|first| first.id == replication.id);
+        if !is_same_stream && self.kind != Kind::Supplied {
+            self.session.liveness.lose(SessionEnd::Deposed);
+            return Err(SessionEnd::Deposed.into());
         }
         Ok(())
     }

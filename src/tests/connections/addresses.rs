@@ -128,6 +128,29 @@ async fn s5_a_server_that_takes_the_place_of_another_has_no_vote_at_first() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn s5_a_switch_to_a_lone_server_with_the_same_scripts_is_noticed() {
+    let cluster = servers(2).await;
+    point(&cluster, "redis", 0);
+    let builder = builder(&cluster, 0, &["redis"]).wait_after_cold_start(false);
+    let client = builder.connect().await.unwrap();
+
+    point(&cluster, "redis", 1);
+    cluster.network.change(|state| {
+        state.fleet.servers[1].scripts = state.fleet.servers[0].scripts.clone();
+        for connection in state.connections.values_mut() {
+            connection.server = 1;
+        }
+    });
+    sleep(secs(6)).await;
+
+    let refused = client.try_lock("r", TTL).await.unwrap_err();
+    assert!(
+        refused.to_string().contains("started recently"),
+        "{refused}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_the_grace() {
     let cluster = servers(2).await;
     point(&cluster, "redis", 0);
