@@ -148,7 +148,8 @@ local function lease_period_of(id)
 end
 
 -- Queues a message to the client of `id`: its place with this expiry has got a vote. The client
--- that loads the script defines INCARNATION, which names this server's process.
+-- that loads the script defines INCARNATION, which names the server that it is meant for. It is 0
+-- in revoke.lua, whose pushes only prompt.
 local function push(lock, id, expiry, counter)
   local text = INCARNATION .. ' ' .. digits(expiry) .. ' ' .. digits(counter) .. ' ' .. id
   lock.pushes[#lock.pushes + 1] = { channel = channel_of(id), text = text }

@@ -30,7 +30,7 @@ impl Script {
     pub(in crate::node) const PRELOADED: [Self; 4] =
         [Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
-    /// The script without its comments, and without the line that defines `INCARNATION`.
+    /// The script without its comments. [`source`](Self::source) adds a first line to it.
     pub(crate) fn code(self) -> &'static str {
         static CODES: LazyLock<[String; 6]> = LazyLock::new(|| Script::ALL.map(Script::assemble));
         &CODES[self as usize]
@@ -91,8 +91,8 @@ impl Script {
     }
 }
 
-/// A copy of a script that names one incarnation of a server. No other server knows its hash, and
-/// its pushes carry that name, so a proxy cannot switch to another server unnoticed.
+/// A copy of a script that names one incarnation of a server. It is loaded only there, and its
+/// pushes carry that name, so the client notices if a proxy switches to another server.
 #[derive(Debug)]
 pub(in crate::node) struct PinnedScript {
     script: Script,
