@@ -165,10 +165,14 @@ impl World {
         self.healthy_for(client, node) >= SETTLED.min(age)
     }
 
-    /// The calls whose votes on a node keep the call `number` from having one.
+    /// The calls whose votes on a node keep the call `number` from having one, or have expired too
+    /// recently for it to have asked again.
     fn rivals(&self, node: usize, number: u16) -> impl Iterator<Item = u16> {
         let resource = self.history.call(number).resource;
-        let holders = self.servers[node].holders(resource, self.now());
+        let just_now = self
+            .now()
+            .saturating_sub(2 * self.history.settings.round_trip());
+        let holders = self.servers[node].holders(resource, just_now);
         holders.filter(move |other| {
             *other != number && self.history.pair(number, *other) != Pair::Shared
         })
