@@ -27,6 +27,9 @@ pub(super) struct History {
     /// By client and independent server: the times during which both ran, and all messages between
     /// them arrived in time.
     pub(super) health: BTreeMap<(usize, usize), Vec<Range<Ms>>>,
+    /// By call and ticket: when each node first replied with that place. The notes lack a place that
+    /// has begun and ended within one batch.
+    pub(super) tickets: BTreeMap<(u16, u64), BTreeMap<usize, Ms>>,
     /// The indices of each call's notes, filled in when the run is over.
     pub(super) index: Vec<Vec<usize>>,
 }

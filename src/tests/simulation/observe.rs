@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     node::codec,
+    proto::message::Reply,
     testing::{network::Exchange, resp::Response},
 };
 
@@ -185,7 +186,9 @@ impl World {
             {
                 continue;
             }
-            count_reply(command.name, &reply.expect("a command that does not fail"));
+            let reply = reply.expect("a command that does not fail");
+            count_reply(command.name, &reply);
+            self.note_ticket(exchange.server, call, &reply);
             self.check_order(exchange, command.id, call);
             callers
                 .entry(resource)
@@ -193,6 +196,20 @@ impl World {
                 .insert(call, command.is_first_round);
         }
         callers
+    }
+
+    /// Notes the ticket under which a node has given `call` a place, if it has.
+    fn note_ticket(&mut self, node: usize, call: u16, reply: &Reply) {
+        if let Reply::Waiting {
+            ticket,
+            ahead: Some(_),
+            ..
+        } = reply
+        {
+            let now = self.now();
+            let nodes = self.history.tickets.entry((call, *ticket)).or_default();
+            nodes.entry(node).or_insert(now);
+        }
     }
 
     /// S4: the commands of the request `id` run in the order in which they were sent (R1).

@@ -20,29 +20,24 @@ pub(super) fn order(history: &History) -> Vec<Violation> {
 /// Reports `call` if it counted as recorded although no quorum had the same ticket for it. A later
 /// request could get a lower one.
 fn unrecorded_ticket(history: &History, call: u16) -> Option<Violation> {
-    // By ticket: the nodes that have had it.
-    let mut nodes: BTreeMap<u64, BTreeSet<usize>> = BTreeMap::new();
+    let mut notes = history.of(call);
+    let note = notes.find(|note| matches!(note.what, What::Votes { .. } | What::Recorded(_)))?;
 
-    for note in history.of(call) {
-        match note.what {
-            What::Queues { node, ticket, .. } => {
-                nodes.entry(ticket).or_default().insert(node);
-            }
-            // The history does not record the ticket under which a vote was given.
-            What::Votes { .. } => return None,
-            What::Recorded(_) => {
-                let quorum = history.settings_of(call).quorum;
-                if nodes.values().all(|agreeing| agreeing.len() < quorum) {
-                    let what =
-                        format!("call {call} has its ticket, but the nodes have had {nodes:?}");
-                    return Some(Violation::new("F1", note.at, &[call], what));
-                }
-            }
-            _ => {}
+    // The history does not record the ticket under which a vote was given.
+    if matches!(note.what, What::Votes { .. }) {
+        return None;
+    }
+
+    let tickets = history.tickets.range((call, 0)..=(call, u64::MAX));
+    for (_, nodes) in tickets.clone() {
+        let agreeing = nodes.values().filter(|since| **since <= note.at).count();
+        if agreeing >= history.settings_of(call).quorum {
+            return None;
         }
     }
 
-    None
+    let what = format!("call {call} has its ticket, but the nodes have had {tickets:?}");
+    Some(Violation::new("F1", note.at, &[call], what))
 }
 
 /// The exception of F1 that covers an overtaking. Only the time from the later call's first vote on
