@@ -57,6 +57,8 @@ const SHARED_SETTINGS: [SharedSetting; 5] = [
 
 /// A connection of one of this crate's clients, as `CLIENT LIST` shows it.
 pub(super) struct ListedClient {
+    /// The server's number for the connection, which rises with each new one.
+    id: Option<u64>,
     address: String,
     /// Whether the client connects from another machine than the tool and the server.
     pub(super) is_remote: bool,
@@ -104,6 +106,7 @@ impl ListedClient {
         let is_remote = ip_of(line).is_some_and(|ip| !ip.is_loopback() && Some(ip) != own_ip);
 
         Some(Self {
+            id: field(line, "id=").and_then(|id| id.parse().ok()),
             address: field(line, "addr=")?.to_owned(),
             is_remote,
             has_same_db: field(line, "db=")? == own_db.to_string(),
@@ -117,7 +120,8 @@ impl ListedClient {
     }
 }
 
-/// Finds this crate's clients in a reply to `CLIENT LIST`. `db` is the database in the tool's URL.
+/// Finds this crate's clients in a reply to `CLIENT LIST`, oldest connection first. `db` is the
+/// database in the tool's URL.
 pub(super) fn parse(list: &str, db: i64) -> Vec<ListedClient> {
     // The tool's own connection shows this machine's address as the server sees it.
     let own_line = list
@@ -125,9 +129,14 @@ pub(super) fn parse(list: &str, db: i64) -> Vec<ListedClient> {
         .find(|line| field(line, "name=") == Some("doctor"));
     let own_ip = own_line.and_then(ip_of);
 
-    list.lines()
+    let mut clients: Vec<_> = list
+        .lines()
         .filter_map(|line| ListedClient::parse(line, db, own_ip))
-        .collect()
+        .collect();
+
+    // Redis keeps rotating its list, and the report must not change with it.
+    clients.sort_by_key(|client| client.id);
+    clients
 }
 
 /// The value after `key` in a line of `CLIENT LIST`.
@@ -292,4 +301,18 @@ fn summarize(clients: &[&ListedClient]) -> String {
     let connections = counted(clients.len() as u64, "connection");
     let example = clients.first().map_or("", |client| &client.address);
     format!("{connections} (from {example})")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_connection_comes_first_wherever_the_server_lists_it() {
+        let list = "id=10 addr=newer name=redlock-fifo:a:b:7000:1:5000:1:0.01 db=0\n\
+                    id=9 addr=older name=redlock-fifo:a:b:30000:1:5000:1:0.01 db=0\n";
+
+        let clients = parse(list, 0);
+        assert_eq!(clients[0].address, "older");
+    }
 }
