@@ -1,8 +1,9 @@
 //! Which fault voids which promise. Only this table switches validators off, and the page
 //! `docs::faults` is printed from it.
 //!
-//! Besides the numbered promises, the table names three checks: "S2 in sequence"
-//! (`promises::safety`), "whole lease" (`whole`), and "verdicts", which says that an error is true.
+//! Besides the numbered promises, the table names four checks: "S2 in sequence"
+//! (`promises::safety`), "whole lease" (`whole`), "no quorum", which says that this error is true
+//! (`whole`), and "verdicts", which says that a try ends, and finds a lock taken only if it is.
 
 /// A fault, what it voids, and why.
 pub(super) struct Fault {
@@ -62,6 +63,7 @@ pub(super) const VOIDING: &[Fault] = &[
             "F4",
             "L6",
             "whole lease",
+            "no quorum",
             "verdicts",
         ],
         why: "Keys expire early, and a restarted node looks older than it is.",
@@ -83,7 +85,7 @@ pub(super) const VOIDING: &[Fault] = &[
             "L6",
             "C4",
             "whole lease",
-            "verdicts",
+            "no quorum",
         ],
         why: "The holder counts on its lease for longer than the nodes keep it, and waiters avoid a node whose clock has run far ahead.",
     },

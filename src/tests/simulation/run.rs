@@ -407,13 +407,17 @@ async fn shut_down_amid_work(
 ) {
     sleep(rng.millis(within)).await;
     count::count("shutdown amid the work");
-    sim.note(What::Stops(client));
 
+    // A shutdown that is never polled ends no call.
+    let shut_down = || async {
+        sim.note(What::Stops(client));
+        redlock.shutdown(Duration::MAX).await
+    };
     let polls = rng.pick(&[0, 1, 2, UNLIMITED]);
-    let _ = Cut::new(redlock.shutdown(Duration::MAX), polls, NOBODY).await;
+    let _ = Cut::new(shut_down(), polls, NOBODY).await;
 
     if rng.is(50) {
-        redlock.shutdown(Duration::MAX).await.expect("no limit");
+        shut_down().await.expect("no limit");
     }
 }
 

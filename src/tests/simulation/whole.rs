@@ -265,7 +265,7 @@ impl World {
 
         if healthy >= settings.quorum {
             let what = format!("no quorum, but {healthy} nodes could be reached all the time");
-            self.broken("verdicts", &[number], what);
+            self.broken("no quorum", &[number], what);
         }
     }
 }

@@ -226,7 +226,7 @@ fn judge_unused_votes(
 
     // A vote is known only over a healthy route, and after an outage the turn comes later (R4).
     let wait_after_outage = as_millis(RETURN_TIME) + settings.node_timeout;
-    let answered_since = answered_since(history, call);
+    let answered_since = answered_since(history, call, wait_after_outage);
     let was_hoarded_at = |at: Ms| {
         let known_votes = votes.iter().filter_map(|(&node, &voted)| {
             let healthy_since = history.healthy_since(call, node, at)?;
@@ -250,18 +250,41 @@ fn judge_unused_votes(
 /// Since when the client of call `number` has certainly had replies in time over healthy routes. With
 /// a very short ttl, all commands of a request time out. To its client, that is an outage, which ends
 /// only with the replies to a later request.
-fn answered_since(history: &History, number: u16) -> Ms {
+fn answered_since(history: &History, number: u16, wait_after_outage: Ms) -> Ms {
     let call = history.call(number);
     let settings = history.settings_of(number);
 
-    let has_timed_out = |other: &Call| {
-        other.client == call.client && other.asked < call.asked && !settings.suit(other)
+    // The client remembers a failed call for a while (`Outages::interruption`), and the wait after the
+    // outage may begin at the end of that time.
+    let remembered_for = settings.retry_delay + settings.node_timeout + as_millis(RETURN_TIME);
+    let aftermath = remembered_for + wait_after_outage;
+
+    let has_just_timed_out = |(other_number, other): (u16, &Call)| {
+        let is_earlier = other.client == call.client && other.asked < call.asked;
+        is_earlier
+            && !settings.answers_in_time(other.ttl)
+            && ended_at(history, other_number).is_none_or(|end| call.asked <= end + aftermath)
     };
-    if history.calls.iter().any(has_timed_out) {
+    if history.numbered().any(has_just_timed_out) {
         call.recorded.unwrap_or(call.asked)
     } else {
         0
     }
+}
+
+/// When a call failed, was dropped, or ceased to hold its lock.
+fn ended_at(history: &History, call: u16) -> Option<Ms> {
+    let end = history.of(call).find(|note| {
+        matches!(
+            note.what,
+            What::Failed(..)
+                | What::FoundTaken(_)
+                | What::GaveUp(_)
+                | What::Releases(_)
+                | What::Over(_)
+        )
+    })?;
+    Some(end.at)
 }
 
 /// The time by which a quorum of `times` has come.
