@@ -1,9 +1,8 @@
 //! The errors that a caller sees: each cause has its own, and none of them looks like "locked".
 
 use futures::FutureExt;
-use redlock_fifo::ErrorKind;
-use redlock_fifo::FifoRedlock;
 use redlock_fifo::testing::MemoryDeployment;
+use redlock_fifo::{Error, ErrorKind, FifoRedlock};
 use std::{pin::pin, time::Duration};
 use test_support::Attempt;
 
@@ -22,18 +21,17 @@ async fn a_wait_times_out_after_the_configured_number_of_polls() {
         .unwrap();
     let _guard = client.lock("shorts", TTL).await.unwrap();
 
-    let outcome = client.lock("shorts", TTL).await;
-    assert!(
-        matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
-        "{outcome:?}"
-    );
+    // A poll takes both delays.
+    let polls_until = |error: Error| match error.kind() {
+        ErrorKind::TimedOut { waited, .. } => waited.as_millis() / 100,
+        other => panic!("{other}"),
+    };
+    let error = client.lock("shorts", TTL).await.unwrap_err();
+    assert_eq!(polls_until(error), 3);
 
     let mut ticket = client.lock("shorts", TTL).enqueue().await.unwrap();
-    let outcome = ticket.acquire().await;
-    assert!(
-        matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
-        "{outcome:?}"
-    );
+    let error = ticket.acquire().await.unwrap_err();
+    assert_eq!(polls_until(error), 3);
 
     let outcome = ticket.acquire().await;
     assert!(
