@@ -359,6 +359,8 @@ pub(super) enum What {
         /// The place comes from the old data of a restart, not from a command.
         is_restored: bool,
     },
+    /// A node has answered the call's scan, and has listed other requests that may leave it no room.
+    FindsRivals(u16),
     /// Neither vote nor ticket is left on `node`.
     Out { call: u16, node: usize, why: Out },
 
@@ -429,6 +431,7 @@ impl What {
             | Self::Away(call)
             | Self::Back(call)
             | Self::Counts(call)
+            | Self::FindsRivals(call)
             | Self::Votes { call, .. }
             | Self::Queues { call, .. }
             | Self::Out { call, .. } => vec![*call],

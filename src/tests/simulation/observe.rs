@@ -189,6 +189,7 @@ impl World {
             let reply = reply.expect("a command that does not fail");
             count_reply(command.name, &reply);
             self.note_ticket(exchange.server, call, &reply);
+            self.note_rivals(call, &reply);
             self.check_order(exchange, command.id, call);
             callers
                 .entry(resource)
@@ -209,6 +210,25 @@ impl World {
             let now = self.now();
             let nodes = self.history.tickets.entry((call, *ticket)).or_default();
             nodes.entry(node).or_insert(now);
+        }
+    }
+
+    /// Notes a list of votes that may leave no room for the permits of `call`.
+    fn note_rivals(&mut self, call: u16, reply: &Reply) {
+        let Reply::Voted {
+            owners: Some(owners),
+            ..
+        } = reply
+        else {
+            return;
+        };
+        let own = self.history.call(call);
+        let listed: u32 = owners.iter().map(|owner| owner.weight).sum();
+
+        // Each of the other nodes may list as many different rivals.
+        let rivals = listed.saturating_sub(own.weight()) * self.servers.len() as u32;
+        if own.weight() + rivals > own.limit() {
+            self.note(What::FindsRivals(call));
         }
     }
 

@@ -235,8 +235,20 @@ fn judge_unused_votes(
         });
         quorum_since(known_votes, settings.quorum).is_some_and(|known| is_too_long(known, at))
     };
-    if !unpolled.clone().step_by(10).any(was_hoarded_at) {
+    let moments = unpolled.clone().step_by(10);
+    let hoarded_at: Vec<Ms> = moments.filter(|at| was_hoarded_at(*at)).collect();
+    if hoarded_at.is_empty() {
         excused("C4", DISCONNECTED);
+        return None;
+    }
+
+    // For permits, a quorum of votes is not yet the turn: a scan must also find room (S8).
+    let was_scanning = |at: Ms| {
+        let mut notes = history.of(call).filter(|note| note.at <= at);
+        notes.any(|note| matches!(note.what, What::FindsRivals(_)) && !is_too_long(note.at, at))
+    };
+    if hoarded_at.into_iter().all(was_scanning) {
+        excused("C4", "no room for its permits yet");
         return None;
     }
 
