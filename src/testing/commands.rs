@@ -125,7 +125,15 @@ impl Fleet {
         if server.refuses_writes {
             return Err("MISCONF Errors writing to the AOF file");
         }
-        let reply = server.store.command(millis, words)?;
+
+        // The replicas keep an expired key until they are told to delete it.
+        if let [_name, key, ..] = *words
+            && server.store.has_expired(millis, key)
+        {
+            server.store.delete(key);
+            self.propagate(index, millis, &["DEL", key]);
+        }
+        let reply = self.servers[index].store.command(millis, words)?;
 
         // `ZADD` counts only new members, so it replies 0 even if it has changed a score.
         let reports_change = !matches!(reply, Value::Nil | Value::Int(0));

@@ -185,7 +185,12 @@ impl Server {
             && write.arrives_at <= now
         {
             let words: Vec<&str> = write.words.iter().map(String::as_str).collect();
-            let _ = self.store.command(write.millis, &words);
+            let start = if self.is_redis_6 {
+                self.millis(now)
+            } else {
+                write.millis
+            };
+            self.store.replay(start, &words);
 
             self.replication.offset += 1;
             self.replication.incoming.pop_front();

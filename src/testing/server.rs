@@ -51,6 +51,9 @@ pub(crate) struct Server {
     /// Until then the server is busy with the last command.
     pub(crate) busy_until: Duration,
     pub(crate) refuses_writes: bool,
+    /// Whether the server, as a replica, counts `PX` and `PEXPIRE` from their arrival, on its own
+    /// clock. From version 7 on, the primary sends the time of the expiry instead.
+    pub(crate) is_redis_6: bool,
     /// How many scripts the server has run for locks and for operators.
     pub(crate) calls: u64,
     /// A command that scripts may not call, as on some managed services.
@@ -126,7 +129,7 @@ pub(super) struct FormerStream {
 /// A write on its way to a replica.
 pub(super) struct Write {
     pub(super) arrives_at: Duration,
-    /// The primary's clock. Expiries are replicated as absolute times.
+    /// The primary's clock when it made the write.
     pub(super) millis: i64,
     pub(super) words: Vec<String>,
 }
@@ -191,6 +194,7 @@ impl Fleet {
             started: 0,
             busy_until: Duration::ZERO,
             refuses_writes: false,
+            is_redis_6: false,
             calls: 0,
             denied_to_scripts: None,
             announced_as: index,

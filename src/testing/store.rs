@@ -62,6 +62,7 @@ impl Store {
             ["EXISTS", ref keys @ ..] => Ok(self.exists(now, keys)),
             ["PTTL", key] => Ok(Value::Int(self.ttl(now, key))),
             ["PEXPIRE", key, duration] => self.pexpire(now, key, integer(duration)?),
+            ["PEXPIREAT", key, time] => Ok(self.pexpireat(now, key, integer(time)?)),
             ["SCAN", _, "COUNT", _] => Ok(self.scan(now)),
             ["FLUSHALL"] => {
                 self.keys.clear();
@@ -118,11 +119,38 @@ impl Store {
         }
     }
 
+    /// Repeats a write of the primary, whose duration counts from `start`. A replica lets no key
+    /// expire by itself, but waits for the primary's `DEL`.
+    pub(super) fn replay(&mut self, start: i64, words: &[&str]) {
+        // At time 0, no key has expired.
+        let _ = self.command(0, words);
+
+        if let ["SET", key, .., "PX", _] | ["PEXPIRE", key, _] = *words
+            && let Some(entry) = self.keys.get_mut(key)
+        {
+            entry.shift_expiry(start);
+        }
+    }
+
+    /// Whether `key` has expired, but is still stored.
+    pub(super) fn has_expired(&self, now: i64, key: &str) -> bool {
+        self.keys.get(key).is_some_and(|entry| !entry.is_alive(now))
+    }
+
     /// Whether a command may change keys.
     pub(crate) fn is_write(words: &[&str]) -> bool {
         matches!(
             words.first().copied(),
-            Some("SET" | "DEL" | "FLUSHALL" | "PEXPIRE" | "ZADD" | "ZREM" | "ZREMRANGEBYSCORE")
+            Some(
+                "SET"
+                    | "DEL"
+                    | "FLUSHALL"
+                    | "PEXPIRE"
+                    | "PEXPIREAT"
+                    | "ZADD"
+                    | "ZREM"
+                    | "ZREMRANGEBYSCORE"
+            )
         )
     }
 
@@ -135,10 +163,13 @@ impl Store {
         Self { keys: moved }
     }
 
-    /// Copies all keys of `other` into this store.
+    /// Copies all keys of `other` into this store, and adds `shift` to their expiries.
     #[cfg(test)]
-    pub(crate) fn merge(&mut self, other: &Self) {
-        self.keys.extend(other.keys.clone());
+    pub(crate) fn merge(&mut self, other: &Self, shift: i64) {
+        for (key, mut entry) in other.keys.clone() {
+            entry.shift_expiry(shift);
+            self.keys.insert(key, entry);
+        }
     }
 
     /// All keys that have not expired, in order.
@@ -194,15 +225,20 @@ impl Store {
         count(existing.count())
     }
 
-    /// `PEXPIRE key duration`. Replies 1 if the key exists, and 0 otherwise.
+    /// `PEXPIRE key duration`.
     fn pexpire(&mut self, now: i64, key: &str, duration: i64) -> Outcome {
         let expires = now.checked_add(duration).ok_or(BAD_EXPIRY)?;
+        Ok(self.pexpireat(now, key, expires))
+    }
+
+    /// `PEXPIREAT key expires`. Replies 1 if the key exists, and 0 otherwise.
+    fn pexpireat(&mut self, now: i64, key: &str, expires: i64) -> Value {
         match self.keys.get_mut(key) {
             Some(entry) if entry.is_alive(now) => {
                 entry.expires = Some(expires);
-                Ok(count(1))
+                count(1)
             }
-            _ => Ok(count(0)),
+            _ => count(0),
         }
     }
 
@@ -293,6 +329,10 @@ impl Store {
 impl StoredKey {
     fn is_alive(&self, now: i64) -> bool {
         self.expires.is_none_or(|expires| now < expires)
+    }
+
+    fn shift_expiry(&mut self, millis: i64) {
+        self.expires = self.expires.map(|expires| expires.saturating_add(millis));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Compares the fake server with real ones: the same steps must give the same replication ids and
-//! offsets, sentinel replies, and redirections. `scripts::differential` does this for the keys.
+//! offsets, replicated expiries, sentinel replies, and redirections. `scripts::differential` does
+//! this for the keys.
 
 use std::collections::BTreeMap;
 
@@ -132,6 +133,42 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
             is_same
         })
         .await;
+    }
+}
+
+#[tokio::test]
+async fn a_replica_counts_an_expiry_on_its_own_clock_only_if_a_real_one_does() {
+    let options = [
+        "--repl-diskless-sync-delay",
+        "0",
+        "--slowlog-log-slower-than",
+        "0",
+    ];
+    let [primary, replica] = [(); 2].map(|()| Server::start_tcp(&options));
+    replica.follow(&primary).await;
+
+    let network = Network::new();
+    Deployment::start(&mut network.state(), Topology::Address, 1);
+    network.state().fleet.servers[1].is_redis_6 = replica.is_redis_6();
+    network.state().fleet.servers[1].step = 9_000_000;
+
+    for command in [
+        "SET key value PX 600000",
+        "PEXPIRE key 700000",
+        "PEXPIREAT key 9000000000000",
+    ] {
+        // The slow log shows each write as it has arrived.
+        replica.run("SLOWLOG RESET");
+        primary.run(command);
+        let log = || format!("{:?}", replica.command(&["SLOWLOG", "GET", "128"]));
+        until("the write has arrived", || log().contains("key")).await;
+        let is_absolute = log().contains("PXAT") || log().contains("PEXPIREAT");
+
+        ask(&network, 0, command).unwrap();
+        let fleet = &mut network.state().fleet;
+        fleet.catch_up(1);
+        let [original, copy] = [0, 1].map(|server| fleet.servers[server].store.ttl(0, "key"));
+        assert_eq!(copy == original, is_absolute, "{command}");
     }
 }
 

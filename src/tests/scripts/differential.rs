@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The commands as the scripts use them. A word with `|` stands for one of its alternatives.
-const COMMANDS: [&str; 17] = [
+const COMMANDS: [&str; 18] = [
     "GET KEY",
     "SET KEY VALUE PX PERIOD",
     "SET KEY VALUE NX|XX PX PERIOD",
@@ -28,6 +28,7 @@ const COMMANDS: [&str; 17] = [
     "GETRANGE KEY 0 1|79",
     "PTTL KEY",
     "PEXPIRE KEY PERIOD",
+    "PEXPIREAT KEY 0|1",
     "ZADD KEY SCORE MEMBER",
     "ZADD KEY SCORE MEMBER",
     "ZREM KEY MEMBER MEMBER",

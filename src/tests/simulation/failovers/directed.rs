@@ -69,6 +69,7 @@ const USUAL: Setup = Setup {
     lag: LONGEST_LAG,
     cold: None,
     apart: 0,
+    is_redis_6: false,
     delay: 1,
     proxy: None,
     is_mature: true,

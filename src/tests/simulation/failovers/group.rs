@@ -604,25 +604,39 @@ impl Group {
         let keys_of_one = self.take_keys(state, one);
         let keys_of_other = self.take_keys(state, other);
 
-        for member in self.members(other) {
-            state.fleet.servers[member].store.merge(&keys_of_one);
-        }
-        for member in self.members(one) {
-            state.fleet.servers[member].store.merge(&keys_of_other);
-        }
+        self.restore_keys(state, &keys_of_one, one, other);
+        self.restore_keys(state, &keys_of_other, other, one);
     }
 
-    /// Removes the keys in a shard's slots from all its members, and returns the last member's. The
+    /// Removes the keys in a shard's slots from all its members, and returns the primary's. The
     /// replicas must have caught up.
     fn take_keys(&self, state: &mut NetworkState, shard: usize) -> Store {
-        let slots = self.shard(shard).slots;
+        let Shard { slots, primary, .. } = self.shard(shard);
+        let is_moved = |key: &str| slots.contains(&hash_slot(key));
 
-        let mut keys = Store::default();
+        let keys = state.fleet.servers[primary].store.take(is_moved);
         for member in self.members(shard) {
-            let store = &mut state.fleet.servers[member].store;
-            keys = store.take(|key| slots.contains(&hash_slot(key)));
+            state.fleet.servers[member].store.take(is_moved);
         }
         keys
+    }
+
+    /// Gives `keys` of the shard `from` to all members of the shard `to`. In every version of Redis,
+    /// `MIGRATE` sends the time that a key has left, which the target counts on its own clock.
+    fn restore_keys(&self, state: &mut NetworkState, keys: &Store, from: usize, to: usize) {
+        let now = state.fleet.now();
+        let servers = &mut state.fleet.servers;
+        let sent_at = servers[self.shard(from).primary].millis(now);
+
+        for member in self.members(to) {
+            let timekeeper = if self.setup.is_redis_6 {
+                member
+            } else {
+                self.shard(to).primary
+            };
+            let arrived_at = servers[timekeeper].millis(now);
+            servers[member].store.merge(keys, arrived_at - sent_at);
+        }
     }
 
     fn exchange_servers(&self, one: usize, other: usize) {

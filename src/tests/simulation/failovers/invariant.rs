@@ -14,9 +14,16 @@ use tokio::time::sleep;
 use crate::{
     driver::partitions::Client,
     node::codec,
-    proto::{id::HolderId, quorum::NodeIndex, resource::Resource},
+    proto::{
+        id::{HolderId, Kind},
+        quorum::NodeIndex,
+        resource::Resource,
+    },
     testing::server::{Fleet, ServerId},
-    tests::simulation::{life::Life, run::Process, world::Sim},
+    tests::{
+        SHARED,
+        simulation::{life::Life, run::Process, world::Sim},
+    },
 };
 
 /// The name under which a violation is reported.
@@ -153,10 +160,15 @@ fn has_vote(fleet: &mut Fleet, server: ServerId, key_tag: &str, vote: &Vote) -> 
         &["ZSCORE", &format!("{key_tag}{waiters}"), id],
     )?;
 
-    // A shared vote is listed among the waiters, with a negative score.
-    let has_exclusive_vote = codec::text(&owner) == Some(id);
-    let has_shared_vote = codec::text(&score).is_some_and(|score| score.starts_with('-'));
-    Some(has_exclusive_vote || has_shared_vote)
+    // A shared vote is listed among the waiters, with a negative score. But it keeps rivals out only
+    // together with the first key.
+    let owner = codec::text(&owner);
+    let is_listed = codec::text(&score).is_some_and(|score| score.starts_with('-'));
+    Some(match vote.id.kind() {
+        Kind::Exclusive => owner == Some(id),
+        Kind::Shared => is_listed && owner == Some(SHARED),
+        Kind::Permit { .. } => is_listed && owner.is_some(),
+    })
 }
 
 /// Runs a command on a server, without the network. Returns `None` for an error.

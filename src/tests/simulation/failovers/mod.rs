@@ -10,11 +10,12 @@
 //! | the servers, the clients and their settings | [`setup`], [`stage`] |
 //! | what befalls them | [`group`] has the failovers, and [`faults`] the rest |
 //! | what the clients do | [`work`] |
-//! | random scenarios | [`storm`], [`queue`], [`takeover`], [`deploy`], [`ticks`], [`pauses`] |
+//! | random scenarios | [`storm`], [`queue`], [`takeover`], [`deploy`], [`ticks`], [`pauses`], [`clocks`] |
 //! | scripted attacks on single rules | [`plots`] |
 //! | the judges | [`validators`] and [`presence`] for what the callers see, and [`invariant`] for the servers |
 //! | single cases, outside the sweep | [`directed`] |
 
+mod clocks;
 mod deploy;
 mod directed;
 mod faults;
@@ -77,6 +78,7 @@ pub(super) const EXPECTED: &[&str] = &[
     pauses::RECONNECT,
     pauses::FRESH_SENTINEL,
     pauses::NO_CLIENT,
+    clocks::KEPT_CHECKED,
     plots::FAILOVER,
     "F1 judged",
     "F5 judged",

@@ -3,7 +3,7 @@
 use tokio::task::JoinHandle;
 
 use super::{
-    deploy, pauses, plots, queue,
+    clocks, deploy, pauses, plots, queue,
     setup::{LONGEST_GRACE, LONGEST_LAG, Proxy, Setup},
     stage::Stage,
     storm, takeover, ticks,
@@ -26,13 +26,15 @@ pub(super) enum Scenario {
     Ticks,
     /// Busy queues must keep moving through harmless events and orderly failovers.
     Pauses,
+    /// Leases of every kind move to a server whose clock differs by seconds.
+    Clocks,
     /// A scripted attack on one rule of the failover.
     Plot,
 }
 
 impl Scenario {
-    /// All scenarios, each as often as it is to be played in sixteen runs.
-    const WEIGHTED: [Self; 16] = [
+    /// All scenarios, each as often as it is to be played in eighteen runs.
+    const WEIGHTED: [Self; 18] = [
         Self::Storm,
         Self::Queue,
         Self::Queue,
@@ -44,6 +46,8 @@ impl Scenario {
         Self::Takeover,
         Self::Pauses,
         Self::Pauses,
+        Self::Clocks,
+        Self::Clocks,
         Self::Plot,
         Self::Plot,
         Self::Plot,
@@ -79,6 +83,7 @@ impl Scenario {
             Self::Deploy => "deploy",
             Self::Ticks => "ticks",
             Self::Pauses => "pauses",
+            Self::Clocks => "clocks",
             Self::Plot => "plot",
         }
     }
@@ -93,6 +98,7 @@ impl Scenario {
             Self::Deploy => deploy::play(stage).await,
             Self::Ticks => ticks::play(stage).await,
             Self::Pauses => pauses::play(stage).await,
+            Self::Clocks => clocks::play(stage).await,
             Self::Plot => plots::play(stage).await,
         }
     }
@@ -118,6 +124,15 @@ impl Scenario {
                 is_mature: true,
                 ..drawn
             },
+            // The scenario sets the clocks, and then lets the term mature. Only a successor that opens
+            // early relies on the keys that it has inherited.
+            Self::Clocks => Setup {
+                grace: LONGEST_GRACE,
+                apart: 0,
+                proxy: None,
+                is_mature: false,
+                ..drawn
+            },
             Self::Plot => plots::draw_setup(rng),
         }
     }
@@ -140,6 +155,7 @@ impl Scenario {
             cold: rng.pick(&[None, None, None, Some(true)]),
             // Assumption 2 lets the clocks differ by half the grace.
             apart: rng.pick(&[0, 0, 40, 500, grace / 2]),
+            is_redis_6: rng.is(50),
             delay: rng.pick(&[1, 2, 5]),
             proxy: self.draw_proxy(topology, rng),
             is_mature: rng.is(85),
@@ -157,7 +173,7 @@ impl Scenario {
 
         let needs_replicas = matches!(
             self,
-            Self::Queue | Self::Deploy | Self::Ticks | Self::Pauses
+            Self::Queue | Self::Deploy | Self::Ticks | Self::Pauses | Self::Clocks
         );
         let has_replicas = needs_replicas || rng.is(85);
         has_replicas.then_some(topology)
@@ -171,7 +187,7 @@ impl Scenario {
 
     fn draw_partitions(self, rng: &mut SeededRng) -> usize {
         match self {
-            Self::Queue | Self::Outage => 1,
+            Self::Queue | Self::Outage | Self::Clocks => 1,
             _ => rng.pick(&[1, 1, 4]),
         }
     }

@@ -42,6 +42,8 @@ pub(super) struct Setup {
     pub(super) cold: Option<bool>,
     /// How far the servers' clocks are apart at most.
     pub(super) apart: Ms,
+    /// Whether the replicas count a key's ttl from its arrival, as those of Redis 6 do.
+    pub(super) is_redis_6: bool,
     /// The longest that a message takes.
     pub(super) delay: Ms,
     pub(super) proxy: Option<Proxy>,

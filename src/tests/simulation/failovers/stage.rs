@@ -250,6 +250,7 @@ fn draw_clocks_and_links(state: &mut NetworkState, setup: Setup, rng: &mut Seede
             server.step = 1000 * ahead;
         }
         server.replication.lag = rng.millis(100);
+        server.is_redis_6 = setup.is_redis_6;
 
         *state.link(0, index) = routes::link((1, setup.delay));
     }

@@ -72,20 +72,27 @@ impl Stage {
         ttl: Ms,
         holds: Ms,
     ) -> JoinHandle<()> {
-        let Process { redlock, life } = &self.processes[client];
+        let call = Call::new(client, resource, Kind::Lock, ttl);
+        let (_number, task) = self.start_call(call, holds);
+        task
+    }
+
+    /// Like [`contend`](Self::contend), for a call of any kind. Also returns the call's number.
+    pub(super) fn start_call(&self, call: Call, holds: Ms) -> (u16, JoinHandle<()>) {
+        let Process { redlock, life } = &self.processes[call.client];
         let sim = self.sim.clone();
 
-        let call = Call::new(client, resource, Kind::Lock, ttl);
         let request = request_for(redlock, &call);
         let call = sim.with(|world| world.call(call));
 
-        spawn_caller(life, async move {
+        let task = spawn_caller(life, async move {
             sim.note(What::Asks(call));
             match on_behalf_of(call, request).await {
                 Ok(guard) => hold(&sim, call, guard, holds).await,
                 Err(error) => sim.note(What::Failed(call, error.to_string())),
             }
-        })
+        });
+        (call, task)
     }
 
     /// Whether the latest call has got its lock. Without a holder, a scenario would prove nothing.
