@@ -14,6 +14,10 @@
 -- this node (R4). 2 means that the waiter was far from the front, so it seldom polls and must be
 -- prompted (R13).
 --
+-- The sorted sets and the keys of shared votes get absolute expiries, because a replica of Redis 6
+-- would count a duration on its own clock. Moving a hash slot still shifts expiries, so each renewal
+-- checks or sets them again.
+--
 -- Redis skips its memory check once a script has written. Whatever keeps an existing lease or place
 -- alive therefore begins with a write that needs no memory, so that it still works on a full
 -- server (L6, F2).
@@ -48,13 +52,24 @@ local function skip_memory_check(lock)
   redis.call('ZREM', lock.waiters, '')
 end
 
+-- Sets a string that expires at `ends`. Redis 6.0 lacks `PXAT`. `PX` makes the key expire even if
+-- the second command is refused.
+local function set_until(key, value, ends)
+  redis.call('SET', key, value, 'PX', digits(math.max(ends - now, 1)))
+  redis.call('PEXPIREAT', key, digits(ends))
+end
+
 -- Makes a sorted set last until `ends` or longer. Giving it twice the time saves the write on most
 -- calls.
 local function keep_until(set, ends)
   local left = math.max(ends - now, 100)
-  if redis.call('PTTL', set) <= left then
-    redis.call('PEXPIRE', set, digits(2 * left))
-  end
+  if redis.call('PTTL', set) > left then return end
+
+  -- Before Redis 7.2, the clock runs during a script. In a slow one, counting from `now` could
+  -- shorten the set's life, or delete it.
+  local clock = redis.call('TIME')
+  local millis = clock[1] * 1000 + math.floor(clock[2] / 1000)
+  redis.call('PEXPIREAT', set, digits(millis + 2 * left))
 end
 
 ---- The counter (R8)
@@ -84,7 +99,7 @@ local function shared_end(lock, id)
   return nil
 end
 
--- When the longest shared vote ends. Without any, the result is in the past.
+-- When the longest shared vote ends. If none is listed, the result is zero or less.
 local function last_shared_end(lock)
   local _, lowest_score = unpack(redis.call('ZRANGE', lock.waiters, 0, 0, 'WITHSCORES'))
   return -tonumber(lowest_score or 0)

@@ -45,7 +45,7 @@ local function raise_counter(key, own_key, step, least)
   local writes_shared = shared_key and new > shared_now
   if writes_own or writes_shared then
     -- A key lasts until the clock is a minute past its value, so a counter that has expired starts
-    -- again above that value (S2).
+    -- again above that value (S2). That minute also covers a successor whose clock is behind.
     local value = string.format('%.0f', new)
     local ttl = string.format('%.0f', math.max(new - micros, 0) / 1000 + 60000)
     if writes_own then

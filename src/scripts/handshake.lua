@@ -16,6 +16,7 @@ local TRIALS = {
   { 'SET', key, '', 'XX', 'PX', 1 },
   { 'PTTL', key },
   { 'PEXPIRE', key, 1 },
+  { 'PEXPIREAT', key, 1 },
   { 'DEL', key },
   { 'EXISTS', key },
   { 'ZADD', set, 'XX', 0, '' },

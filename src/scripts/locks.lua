@@ -35,7 +35,7 @@ function locks.load(lock)
   lock.owner = redis.call('GET', lock.key)
 
   -- Readers whose list was deleted may still be working, so nothing may remove the key early.
-  if lock.owner == SHARED and last_shared_end(lock) <= now then
+  if lock.owner == SHARED and last_shared_end(lock) <= 0 then
     lock.owner = UNKNOWN_READERS
   end
 end
@@ -75,7 +75,8 @@ function locks.prolong(lock, id, ttl)
   local ends = lock.owner == SHARED and shared_end(lock, id)
   if not ends then return false end
 
-  if ends < now + ttl then locks.give(lock, id, ttl) end
+  -- Even a vote that is long enough is stored again, since the keys may end sooner (common.lua).
+  locks.give(lock, id, math.max(ends - now, ttl))
   return true
 end
 
@@ -115,6 +116,6 @@ function locks.save(lock)
   if lock.owner ~= SHARED or not lock.has_changed then return end
 
   local ends = last_shared_end(lock)
-  redis.call('SET', lock.key, SHARED, 'PX', digits(math.max(ends - now, 1)))
+  set_until(lock.key, SHARED, ends)
   keep_until(lock.waiters, ends)
 end

@@ -72,7 +72,7 @@ function permits.prolong(lock, id, ttl)
   local ends = shared_end(lock, id)
   if not ends then return false end
 
-  if ends < now + ttl then set_end(lock, id, now + ttl) end
+  set_end(lock, id, math.max(ends, now + ttl))
   return true
 end
 
@@ -99,9 +99,9 @@ function permits.save(lock)
 
   local totals = string.format('%.0f %.0f %.0f %.0f', lock.used, lock.limit, lock.lapsed, lock.ends)
   local ends = math.max(lock.ends, now) + MINUTE
-  redis.call('SET', lock.key, totals, 'PX', digits(ends - now))
+  set_until(lock.key, totals, ends)
 
-  -- A replica of Redis 6 counts `PX` from the command's arrival, so its key ends later by the lag.
+  -- The extra minute allows for a slot move, which delays each key's expiry by a different amount.
   keep_until(lock.waiters, ends + MINUTE)
 end
 

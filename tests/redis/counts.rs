@@ -10,8 +10,8 @@ use test_support::{
 use tokio::time::sleep;
 
 /// The commands that scripts call. Servers count them too, but they are not round trips.
-const WITHIN_SCRIPTS: &str = "get set del exists pttl pexpire zadd zrem zrange zrank zrangebyscore zremrangebyscore \
-                              zscore time publish pubsub pubsub|numsub";
+const WITHIN_SCRIPTS: &str = "get set del exists pttl pexpire pexpireat zadd zrem zrange zrank zrangebyscore \
+                              zremrangebyscore zscore time publish pubsub pubsub|numsub";
 
 /// Resets the servers' command counts.
 fn reset(servers: &[Server]) {

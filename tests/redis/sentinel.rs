@@ -15,7 +15,7 @@ const TTL: Duration = Duration::from_secs(3);
 
 /// The rights that the lock's user and the sentinels' user need.
 const DATA_RIGHTS: &str = "~* &redlock-fifo:* +select +info +time +script|load +evalsha +subscribe +publish \
-    +pubsub|numsub +client|setname +get +set +del +exists +pttl +pexpire +zadd +zrem +zcard +zrange +zrank +zrangebyscore \
+    +pubsub|numsub +client|setname +get +set +del +exists +pttl +pexpire +pexpireat +zadd +zrem +zcard +zrange +zrank +zrangebyscore \
     +zremrangebyscore +zscore";
 const SENTINEL_RIGHTS: &str = "+sentinel|get-master-addr-by-name +sentinel|master +sentinel|myid";
 

@@ -80,13 +80,25 @@ fn l2_a_queue_is_served_although_another_has_used_the_budget_of_the_call() {
     subject.play("state => b:8 |");
 }
 
+/// Before Redis 7.2, an expiry that has passed during the script would delete the queue at once.
+#[test]
+fn a_call_that_outlasts_a_place_keeps_the_queue() {
+    let mut subject = Subject::new();
+    subject.play("enqueue a => voted");
+
+    let commands = vec![subject.command("enqueue b #1 place=0"); 20_000];
+    for reply in codec::replies(&subject.batch(&commands)) {
+        assert!(matches!(reply, Ok(Reply::Waiting { .. })), "{reply:?}");
+    }
+}
+
 /// The commands that a script runs are most of what a lock costs the server.
 #[test]
 fn the_usual_steps_run_few_commands() {
     let mut subject = Subject::new();
     for (step, most) in [
         ("enqueue a", 5),
-        ("enqueue b", 16),
+        ("enqueue b", 18),
         ("enqueue b #1", 14),
         ("release a", 15),
         ("confirm b", 7),

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Everything that the scripts and the connection need, and nothing else.
-const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +set +del +pttl +pexpire +zadd +zrem \
+const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +set +del +pttl +pexpire +pexpireat +zadd +zrem \
     +zcard +zrange +zrank +zrangebyscore +zremrangebyscore +zscore +publish +subscribe";
 
 /// A server with a user `ann`, and the URL to log in as her.
@@ -115,6 +115,7 @@ async fn a_missing_right_is_named() {
     assert_eq!(missing_right(&all("-info")).await, "info");
     assert_eq!(missing_right(&all("-time")).await, "time");
     assert_eq!(missing_right(&all("-get")).await, "get");
+    assert_eq!(missing_right(&all("-pexpireat")).await, "pexpireat");
     assert_eq!(missing_right(&all("-zrangebyscore")).await, "zrangebyscore");
 }
 

@@ -122,3 +122,16 @@ fn s8_the_votes_outlast_the_totals() {
     let votes = left("{r:redlock-fifo:permits}:redlock-fifo:waiters");
     assert!((90 * 60_000..votes).contains(&left("r:redlock-fifo:permits")));
 }
+
+/// The keys have moved to a shard whose clock is behind.
+#[test]
+fn s8_a_renewal_prolongs_totals_that_would_end_before_the_vote() {
+    play(
+        "
+        enqueue a:1/1 ttl=20 => voted
+        redis PEXPIRE r:redlock-fifo:permits 60000
+        confirm a:1/1        => voted
+        later 5
+        enqueue b:1/1        => 0 ahead for 15",
+    );
+}

@@ -29,6 +29,36 @@ fn s6_a_short_place_does_not_end_the_list_of_readers() {
     );
 }
 
+/// The keys have moved to a shard whose clock is behind.
+#[test]
+fn s6_a_renewal_prolongs_keys_that_would_end_before_the_vote() {
+    play(
+        "
+        enqueue a:shared ttl=20 => voted
+        redis PEXPIRE r 60000
+        redis PEXPIRE {r}:redlock-fifo:waiters 60000
+        confirm a:shared        => voted
+        later 5
+        try w                   => refused for 15 [redlock-fifo:shared]
+        state                   => a:15 |",
+    );
+}
+
+/// The keys have moved to a shard whose clock is ahead.
+#[test]
+fn l6_a_key_that_outlasts_the_votes_blocks_no_repair() {
+    play(
+        "
+        enqueue a:shared ttl=1 => voted
+        redis PEXPIRE r 300000
+        redis PEXPIRE {r}:redlock-fifo:waiters 300000
+        later 2
+        try w                  => refused for 3 [redlock-fifo:shared]
+        repair a:shared        => voted
+        state                  => a:10 |",
+    );
+}
+
 #[test]
 fn f5_readers_up_to_the_next_writer_are_admitted_together() {
     play(
