@@ -9,7 +9,13 @@ use std::time::Duration;
 use super::row::{Owner, Row};
 use crate::{
     error::{Cause, Down},
-    proto::{nodes::Nodes, quorum::NodeIndex, request::Cx, time::Time, timing::RETURN_TIME},
+    proto::{
+        nodes::Nodes,
+        quorum::NodeIndex,
+        request::{Cx, Wait},
+        time::Time,
+        timing::RETURN_TIME,
+    },
 };
 
 /// From this length on, an outage also holds back the requests that are in no queue yet. Most of
@@ -29,9 +35,22 @@ pub(super) struct Return {
 impl Return {
     /// Whether a request must wait for the other clients.
     pub(super) fn holds_back(self, row: &Row, cx: Cx<'_>) -> bool {
-        let is_over = cx.now >= self.at.plus(RETURN_TIME).plus(cx.timing.node_timeout);
-        let may_wait = matches!(row.owner, Owner::Caller(caller) if caller.may_wait);
-        !is_over && (row.is_in_queue() || (self.was_long && may_wait))
+        let delay = RETURN_TIME.saturating_add(cx.timing.node_timeout);
+        if cx.now >= self.at.plus(delay) {
+            return false;
+        }
+        if row.is_in_queue() {
+            return true;
+        }
+        let Owner::Caller(caller) = row.owner else {
+            return false;
+        };
+
+        // The outage and the delay would use up a short time limit, and fail a call for a free lock.
+        // A try has a limit of zero.
+        let has_short_limit =
+            matches!(caller.wait, Wait::AtMost(limit) if limit <= delay.saturating_mul(2));
+        self.was_long && !has_short_limit
     }
 }
 

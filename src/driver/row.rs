@@ -11,7 +11,7 @@ use crate::{
     proto::{
         event::{EventKind, Subject},
         quorum::NodeIndex,
-        request::{Cx, Outlook, Request},
+        request::{Cx, Outlook, Request, Wait},
     },
     telemetry::Gauges,
 };
@@ -44,8 +44,8 @@ pub(super) enum Owner {
 pub(crate) struct Caller {
     /// Whether it is work under a lease, which a shutdown still serves so that it can finish.
     pub(crate) is_nested: bool,
-    /// Whether it would wait for a holder. A `lock_all` may, although its requests are tries.
-    pub(crate) may_wait: bool,
+    /// How long it waits. A `lock_all` may wait although its requests are tries.
+    pub(crate) wait: Wait,
 }
 
 /// Wakes the callers that wait for a request to change.

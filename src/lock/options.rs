@@ -162,7 +162,7 @@ impl Options {
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
         let caller = Caller {
             is_nested: self.is_nested,
-            may_wait: !self.is_no_wait(),
+            wait: self.wait(),
         };
         Entry::new(driver, resource, caller, request)
     }

@@ -107,6 +107,10 @@ impl LockRequest {
     /// on a free lock. Zero is different: it means one attempt, as in
     /// [`try_acquire`](Self::try_acquire), except that a busy lock gives `TimedOut`.
     ///
+    /// After an outage, requests give earlier waiters 1.5 s to return, and that time counts too. A
+    /// new request with a `limit` of at most 3 s skips that wait, and may pass those waiters
+    /// ([F4](crate::docs::guarantees#fairness)).
+    ///
     /// Defaults to the builder's `wait_timeout`, if that is set. Otherwise the builder's
     /// `fifo_retry_count` decides: the request gives up after 12 s without moving forward, as in
     /// Python. An outage can double that time.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{TTL, builder, connect, millis, secs, servers};
-use crate::{FifoRedlock, testing::MemoryDeployment};
+use crate::{FifoRedlock, LockRequest, testing::MemoryDeployment};
 
 /// Makes the only server refuse writes for `duration`.
 fn refuse_writes(cluster: &MemoryDeployment, duration: Duration) {
@@ -20,6 +20,11 @@ fn refuse_writes(cluster: &MemoryDeployment, duration: Duration) {
 
 const OUTAGES: [fn(&MemoryDeployment, Duration); 2] = [MemoryDeployment::outage, refuse_writes];
 
+/// Unlike a `wait_timeout`, this `limit` does not exempt the request from the wait.
+async fn is_served_within(limit: Duration, request: LockRequest) -> bool {
+    matches!(timeout(limit, request).await, Ok(Ok(_guard)))
+}
+
 #[tokio::test(start_paused = true)]
 async fn l1_a_short_outage_does_not_hold_a_free_lock_back() {
     for outage in OUTAGES {
@@ -27,12 +32,12 @@ async fn l1_a_short_outage_does_not_hold_a_free_lock_back() {
         let client = connect(&cluster).await;
 
         outage(&cluster, millis(100));
-        drop(client.lock("r", TTL).wait_timeout(secs(1)).await.unwrap());
+        assert!(is_served_within(secs(1), client.lock("r", TTL)).await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn f4_a_long_outage_holds_back_all_requests_but_tries() {
+async fn f4_a_long_outage_holds_back_new_requests_but_no_tries() {
     for outage in OUTAGES {
         let cluster = servers(1).await;
         let client = connect(&cluster).await;
@@ -63,6 +68,66 @@ async fn f4_a_long_outage_holds_back_all_requests_but_tries() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn f4_a_new_request_skips_the_wait_only_if_its_limit_is_at_most_twice_as_long() {
+    for (nodes, outage) in [1, 3]
+        .into_iter()
+        .zip([refuse_writes, MemoryDeployment::outage])
+    {
+        let cluster = servers(nodes).await;
+        let client = connect(&cluster).await;
+        outage(&cluster, secs(2));
+        let made_meanwhile = client.lock("r", TTL).wait_timeout(secs(3));
+        drop(made_meanwhile.await.unwrap());
+
+        for (limit, is_exempt) in [(secs(3), true), (millis(3001), false)] {
+            for request in [
+                client.lock("a", TTL),
+                client.lock("b", TTL).shared(),
+                client.lock_all(["c", "d"], TTL),
+                client.semaphore("e", 1).acquire(TTL),
+            ] {
+                let request = request.wait_timeout(limit);
+                assert_eq!(is_served_within(millis(50), request).await, is_exempt);
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn f4_a_short_limit_on_standing_still_does_not_skip_the_wait() {
+    let cluster = servers(1).await;
+    let builder = FifoRedlock::builder().memory(&cluster).fifo_retry_count(5);
+    let client = builder.connect().await.unwrap();
+
+    refuse_writes(&cluster, millis(1100));
+    assert!(!is_served_within(secs(2), client.lock("r", TTL)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn f2_a_queued_request_waits_after_an_outage_whatever_its_limit() {
+    let cluster = servers(1).await;
+    let client = connect(&cluster).await;
+    let guard = client.lock("r", TTL).await.unwrap();
+    let request = client.lock("r", TTL).wait_timeout(secs(3));
+    let mut ticket = request.enqueue().await.unwrap();
+
+    cluster.outage(millis(300));
+    drop(guard);
+    assert!(timeout(millis(1500), ticket.acquire()).await.is_err());
+    drop(ticket.acquire().await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_an_idle_client_gets_a_free_lock_in_time_after_a_short_refusal() {
+    let cluster = servers(1).await;
+    let client = connect(&cluster).await;
+    sleep(secs(5)).await;
+
+    refuse_writes(&cluster, millis(100));
+    drop(client.lock("r", TTL).wait_timeout(secs(1)).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
 async fn f2_the_wait_after_an_outage_does_not_use_up_the_default_time_limit() {
     for outage in OUTAGES {
         let cluster = servers(1).await;
@@ -89,13 +154,7 @@ async fn l1_a_refusal_that_is_long_past_holds_nothing_back() {
     assert!(client.lock("r", TTL).wait_timeout(secs(2)).await.is_err());
 
     sleep(secs(4)).await;
-    drop(
-        client
-            .lock("r", TTL)
-            .wait_timeout(millis(10))
-            .await
-            .unwrap(),
-    );
+    assert!(is_served_within(millis(10), client.lock("r", TTL)).await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,8 @@
 //! A queue goes through an outage that all its clients share, and must keep its order (F2, F4).
 //!
 //! Both sweeps play this scenario, each with outages of its own. The holder lets go during the
-//! outage, and each client makes one more request during it or just after it.
+//! outage, and each client makes one more request during it or just after it. Some of these
+//! latecomers have the longest time limit that lets them pass the queue, or one that is just too long.
 
 use std::time::Duration;
 
@@ -12,11 +13,11 @@ use tokio::{
 };
 
 use super::{
-    count::count,
+    count::{count, excused},
     failovers::{draw_call, request_for},
     history::{Call, Kind, Ms, What},
     life::Part,
-    promises::order::{check_behind, check_order},
+    promises::order::{ORDER, check_behind, check_order},
     rng::SeededRng,
     server::resource_name,
     stage::Process,
@@ -61,7 +62,7 @@ impl Outage<'_> {
             .into_iter()
             .chain(waiters.map(|client| (client, 100)))
         {
-            queue.push(self.request(client, holds, &mut tasks));
+            queue.push(self.request(client, holds, None, &mut tasks));
             sleep(Duration::from_millis(GAP)).await;
         }
 
@@ -78,7 +79,14 @@ impl Outage<'_> {
         let mut latecomers = Vec::new();
         for (at, client) in arrivals {
             sleep(Duration::from_millis(at.saturating_sub(self.sim.now()))).await;
-            latecomers.push(self.request(client, 100, &mut tasks));
+            let short = self.longest_short_limit(client);
+            let limit = self.rng.pick(&[None, None, Some(short), Some(short + 1)]);
+            let latecomer = self.request(client, 100, limit, &mut tasks);
+            if limit == Some(short) {
+                excused(ORDER, "a new request with a short time limit");
+            } else {
+                latecomers.push(latecomer);
+            }
         }
 
         let Ok(ends) = timeout(ENDS_WITHIN, join_all(tasks)).await else {
@@ -91,9 +99,19 @@ impl Outage<'_> {
             .with(|world| self.judge(world, &queue, &latecomers));
     }
 
+    /// The longest `wait_timeout` with which a new request may pass returning waiters (F4).
+    fn longest_short_limit(&self, client: usize) -> Ms {
+        let settings = &self.processes[client].redlock.client.table.settings;
+        2 * as_millis(RETURN_TIME + settings.timing.node_timeout)
+    }
+
     fn judge(&self, world: &mut World, queue: &[u16], latecomers: &[u16]) {
         check_order(world, queue);
         for &latecomer in latecomers {
+            let has_timed_out = world.history.call(latecomer).granted.is_none();
+            if has_timed_out {
+                continue;
+            }
             if self.lasts > as_millis(RETURN_TIME) {
                 check_behind(world, queue, latecomer);
             } else {
@@ -102,8 +120,15 @@ impl Outage<'_> {
         }
     }
 
-    /// Adds a task that waits for the resource in a random way, and keeps it for `holds`.
-    fn request(&mut self, client: usize, holds: Ms, tasks: &mut Vec<JoinHandle<()>>) -> u16 {
+    /// Adds a task that waits for the resource in a random way, for at most `limit`, and keeps it for
+    /// `holds`.
+    fn request(
+        &mut self,
+        client: usize,
+        holds: Ms,
+        limit: Option<Ms>,
+        tasks: &mut Vec<JoinHandle<()>>,
+    ) -> u16 {
         let Process { redlock, life } = &self.processes[client];
         let sim = self.sim.clone();
 
@@ -125,13 +150,25 @@ impl Outage<'_> {
                 })
             }));
         }
+        if let Some(limit) = limit {
+            request = request.wait_timeout(Duration::from_millis(limit));
+        }
 
         tasks.push(life.spawn(Part::Callers, async move {
             for &call in &calls {
                 sim.note(What::Asks(call));
             }
-            let guard = on_behalf_of(number, request).await;
-            let _guards = sim.follow_all(&calls, guard.expect("a request that waits for ever"));
+            let guard = match on_behalf_of(number, request).await {
+                Ok(guard) => guard,
+                Err(error) => {
+                    assert!(limit.is_some() && error.is_retryable(), "{error}");
+                    for call in calls {
+                        sim.note(What::Failed(call, error.to_string()));
+                    }
+                    return;
+                }
+            };
+            let _guards = sim.follow_all(&calls, guard);
 
             sleep(Duration::from_millis(holds)).await;
             for call in calls {
