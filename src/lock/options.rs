@@ -134,6 +134,12 @@ impl Options {
         if max_hold.is_some_and(|max_hold| max_hold < min_hold) {
             return Err("min_hold must not be longer than max_hold");
         }
+        if !self.server_wait.is_zero() && !self.is_no_wait() {
+            return Err(
+                "wait_for_servers does not apply to a request that waits for a holder; call \
+                 try_acquire, or use wait_timeout or wait_forever instead",
+            );
+        }
         if !min_hold.is_zero() && self.server_wait >= min_hold {
             return Err("wait_for_servers must be shorter than min_hold, or a job can run twice");
         }

@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    future::ready,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -35,12 +36,12 @@ use crate::{
 /// | take a place in the queue now, and wait later | [`enqueue`](Self::enqueue) |
 /// | run work as the leader, again after each lost lease | [`lead`](Self::lead) |
 ///
-/// Nothing is sent and no place is taken before the first poll. After that poll, setters have no
-/// effect, and the other ways to end it fail. The future owns what it needs, so you can spawn it or
-/// join it. You can also poll it as `&mut lock` in each turn of a loop, and it keeps its place in
-/// the queue. When its turn comes, poll it within one `fifo_ephemeral_ttl`, or within the ttl if
-/// that is shorter. Otherwise the turn passes to the next request, and this request is first again
-/// once it is polled.
+/// Nothing is sent and no place is taken before the first poll. After that poll, you can only await
+/// or drop the request: a setter or a method from this table makes it fail. The future owns what it
+/// needs, so you can spawn it or join it. You can also poll it as `&mut lock` in each turn of a loop,
+/// and it keeps its place in the queue. When its turn comes, poll it within one
+/// `fifo_ephemeral_ttl`, or within the ttl if that is shorter. Otherwise the turn passes to the next
+/// request, and this request is first again once it is polled.
 ///
 /// # Keep the guard
 ///
@@ -177,8 +178,11 @@ impl LockRequest {
     /// Defaults to zero, because a caller that cannot wait for a holder usually cannot wait at all.
     /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. With
     /// a [`min_hold`](Self::min_hold), `limit` must be shorter than that, because an instance that
-    /// reconnects late would repeat the job. The other ways to acquire a lock wait for the servers
-    /// anyway.
+    /// reconnects late would repeat the job.
+    ///
+    /// A request with a [`wait_timeout`](Self::wait_timeout) of zero accepts this option too.
+    /// [`enqueue`](Self::enqueue) and requests that wait for a holder fail with
+    /// [`ErrorKind::InvalidArgument`], because their own time limit covers the servers.
     pub fn wait_for_servers(self, limit: Duration) -> Self {
         self.set(|options| options.server_wait = limit)
     }
@@ -292,7 +296,9 @@ impl LockRequest {
     ///   [`Error::is_busy`].
     /// - [`ErrorKind::NoQuorum`] if too few nodes replied in `retry_count` attempts, or if they have
     ///   restarted too recently to vote. The lock may be free then.
-    /// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
+    /// - [`ErrorKind::InvalidArgument`], also if the request has `wait_forever`, or a `wait_timeout`
+    ///   above zero. Await such a request instead. The builder's `wait_timeout` does not apply.
+    /// - [`ErrorKind::ShutDown`] and [`ErrorKind::Stopped`].
     ///
     /// # Examples
     ///
@@ -312,6 +318,11 @@ impl LockRequest {
     /// ```
     pub async fn try_acquire(self) -> Result<LockGuard, Error> {
         let mut options = self.into_options()?;
+        if options.wait.is_some_and(|wait| wait != Wait::NO_WAIT) {
+            let reason = "try_acquire never waits for a holder; to use wait_timeout or \
+                          wait_forever, await the request instead";
+            return Err(options.error(ErrorKind::invalid(reason)));
+        }
         options.wait = Some(Wait::NO_WAIT);
 
         let attempt = acquire(&options).map_err(Error::for_try);
@@ -334,7 +345,7 @@ impl LockRequest {
     /// # Errors
     ///
     /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request
-    /// itself, except `TimedOut`.
+    /// itself, except `TimedOut`. On several nodes, permits refuse a `wait_timeout` of zero.
     ///
     /// # Examples
     ///
@@ -352,6 +363,11 @@ impl LockRequest {
     /// ```
     pub async fn enqueue(self) -> Result<Ticket, Error> {
         let options = self.into_options()?;
+        if !options.server_wait.is_zero() {
+            let reason = "wait_for_servers does not apply to enqueue; use wait_timeout instead";
+            return Err(options.error(ErrorKind::invalid(reason)));
+        }
+
         let enqueue = async { Acquisition::start(&options).await?.enqueue().await };
         let acquisition = options.trace("enqueue").run(enqueue, |_| None).await?;
         Ok(Ticket::new(acquisition))
@@ -368,7 +384,8 @@ impl LockRequest {
     /// The request waits forever, also while too few nodes reply, unless it has a
     /// [`wait_timeout`](Self::wait_timeout) of its own. A `max_hold` ends each term; call
     /// `max_hold(None)` to lift the builder's. The fencing token numbers the term. A
-    /// [`label`](Self::label) tells the followers who leads.
+    /// [`label`](Self::label) tells the followers who leads. Readers and permits do not exclude each
+    /// other, so several such candidates lead at once.
     ///
     /// To resign between two steps, let the work return, as the
     /// [example service](crate::docs::recipes#a-complete-service) does.
@@ -427,10 +444,13 @@ impl LockRequest {
         }
     }
 
-    /// Changes the options, unless the request has been polled.
+    /// Changes the options, or makes the request fail if it has already been polled.
     fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
         if let Some(options) = &mut self.options {
             set(options);
+        } else {
+            let error = ErrorKind::invalid("set a request's options before its first poll");
+            self.running = Some(Box::pin(ready(Err(error.into()))));
         }
         self
     }

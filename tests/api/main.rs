@@ -19,6 +19,7 @@ mod memory_nodes;
 mod metrics;
 mod node_faults;
 mod one_server;
+mod options;
 mod partitions;
 mod permits;
 mod queue;

@@ -264,7 +264,7 @@ async fn l1_a_held_lock_is_busy_for_every_call_and_an_outage_for_none() {
     let request = || redlock.lock("r", TTL).wait_timeout(secs(1));
     let are_busy = async || {
         let errors = [
-            request().try_acquire().await.unwrap_err(),
+            redlock.try_lock("r", TTL).await.unwrap_err(),
             request().await.unwrap_err(),
             request().enqueue().await.unwrap_err(),
         ];

@@ -41,7 +41,10 @@ async fn every_kind_of_request_supports_every_way_to_run() {
             let work = async |lease: redlock_fifo::Lease| assert!(lease.is_held());
             let ended = match way {
                 0 => request.await.unwrap().run(work).await,
-                1 => request.try_acquire().await.unwrap().run(work).await,
+                1 => {
+                    let request = request.wait_timeout(secs(0));
+                    request.try_acquire().await.unwrap().run(work).await
+                }
                 2 => {
                     request
                         .enqueue()

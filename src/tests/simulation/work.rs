@@ -225,10 +225,12 @@ impl Worker {
 
         let semaphore = self.redlock.semaphore(resource_name(SEMAPHORES), limit);
         let request = semaphore.acquire_many(weight, Duration::from_millis(ttl));
-        let request = if self.rng.is(50) {
-            request.wait_timeout(self.rng.millis(3000))
-        } else {
-            request.wait_forever()
+        let limit = self.rng.is(50).then(|| self.rng.millis(3000));
+        let request = match (kind, limit) {
+            (Kind::TryLock, _) => request,
+            // On several nodes, a ticket for permits refuses a limit of zero.
+            (_, Some(limit)) => request.wait_timeout(limit.max(Duration::from_millis(1))),
+            (_, None) => request.wait_forever(),
         };
 
         let acquire = acquire_by(kind, request, self.sim.clone(), call);
@@ -443,6 +445,12 @@ impl Worker {
             ErrorKind::QueueFull { .. } => {
                 count("queue full");
                 "queue full".to_owned()
+            }
+            ErrorKind::InvalidArgument(reason) => {
+                // Such a call tests nothing.
+                self.sim
+                    .with(|world| world.broken("L1", &[call], reason.clone()));
+                reason.clone()
             }
             other => other.to_string(),
         };
