@@ -196,6 +196,26 @@ fn refuse(setting: &'static str, reason: &str) -> Result<(), BuildError> {
     Err(BuildError::invalid(setting, reason))
 }
 
+/// Parses a duration with units. Months and years are refused, because `5M` usually means minutes.
+///
+/// # Errors
+///
+/// The end of a sentence that begins with the setting's name.
+#[cfg(any(feature = "cli", feature = "serde"))]
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    let duration = humantime::parse_duration(text)
+        .map_err(|_| "must be a duration with its unit, such as 500ms, 30s or 1h30m")?;
+
+    let mut units = text.split(|letter: char| !letter.is_alphabetic());
+    if units.any(|unit| unit.starts_with(['M', 'y']) || unit.starts_with("month")) {
+        return Err(
+            "must not be in months (M) or years; write minutes as in 5m, and days as in 30d",
+        );
+    }
+    Ok(duration)
+}
+
 /// A login for a node; see [`Builder::credentials`](crate::Builder::credentials).
 ///
 /// `Debug` shows neither the username nor the password.

@@ -11,6 +11,7 @@ pub use crate::{
         ClientList, Probe, ProbedReplica, ProbedServer, ProbedTerms, Sentinels, command_failure,
         keys_of_name,
     },
+    settings::parse_duration,
 };
 
 /// The name that the client of `builder` would give its connections.

@@ -7,7 +7,10 @@ use serde::{
     de::{Error, IgnoredAny, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use crate::{client::builder::Builder, settings::Credentials};
+use crate::{
+    client::builder::Builder,
+    settings::{Credentials, parse_duration},
+};
 
 /// A client's settings, in a form that `serde` can read. Turn it into a [`Builder`] with
 /// `Builder::from`.
@@ -21,7 +24,7 @@ use crate::{client::builder::Builder, settings::Credentials};
 /// | `nodes` | a list of URLs, or one string of URLs separated by commas |
 /// | `username`, `password` | text; these replace the credentials in the URLs, unless they are empty |
 /// | `client_name`, `key_prefix` | text |
-/// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `address_lag`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"` |
+/// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `address_lag`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"`; not in months or years |
 /// | `fifo_retry_count`, `fifo_queue_length` | a number, or `"unlimited"` |
 /// | `partitions`, `retry_count`, `clock_drift_factor` | a number |
 /// | `wait_after_cold_start` | `true` or `false` |
@@ -172,9 +175,9 @@ impl Builder {
 
         for (name, value, set) in durations {
             let Some(value) = value else { continue };
-            self = match humantime::parse_duration(&value.text()) {
+            self = match parse_duration(&value.text()) {
                 Ok(duration) => set(self, duration),
-                Err(_) => self.refuse(name, "must be a duration with its unit, such as \"30s\""),
+                Err(reason) => self.refuse(name, reason),
             };
         }
         self

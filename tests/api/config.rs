@@ -80,6 +80,12 @@ fn mistakes_are_refused() {
 
     for (line, says) in [
         ("wait_timeout = 10", "`wait_timeout` must be a duration"),
+        ("max_hold = '5M'", "minutes as in 5m"),
+        (
+            "max_hold = '1h 2months'",
+            "`max_hold` must not be in months",
+        ),
+        ("wait_timeout = '1y'", "or years"),
         ("max_hold = '10'", "`max_hold` must be a duration"),
         (
             "fifo_retry_count = -1",

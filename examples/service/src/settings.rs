@@ -59,9 +59,12 @@ fn duration(name: &str, default: &str) -> anyhow::Result<Duration> {
     let parsed = humantime::parse_duration(&text(name, default));
     let duration =
         parsed.with_context(|| format!("{name} must be a duration, such as {default}"))?;
+
+    // `5M` parses as five months.
+    let allowed = Duration::from_millis(100)..=Duration::from_secs(28 * 24 * 3600);
     ensure!(
-        duration >= Duration::from_millis(100),
-        "{name} must be at least 100ms"
+        allowed.contains(&duration),
+        "{name} must be between 100ms and 28d; write minutes as in 5m"
     );
     Ok(duration)
 }

@@ -290,3 +290,12 @@ async fn a_replica_leads_and_is_ready_once_its_password_is_accepted() {
     until_waiting(&redlock, "leader", 0).await;
     assert_eq!(call(&replica.address, "GET /healthz").await, Some(200));
 }
+
+#[tokio::test]
+async fn a_duration_in_months_is_refused() {
+    let mut service = Command::from(example("service"));
+    service.env("TICK", "5M").kill_on_drop(true);
+
+    let output = soon("an exit", service.output()).await.unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("5m"));
+}

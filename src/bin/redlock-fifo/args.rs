@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::{env, time::Duration};
 
 use clap::{Parser, Subcommand};
-use redlock_fifo::{Builder, Credentials, FifoRedlock};
+use redlock_fifo::{Builder, Credentials, FifoRedlock, unstable};
 
 use crate::failure::Failure;
 
@@ -417,11 +417,10 @@ impl RunArgs {
 
 /// Parses a number of seconds, or a duration with units.
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    let parsed = match text.parse() {
-        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => humantime::parse_duration(text).ok(),
-    };
-    parsed.ok_or("expected a number of seconds, or a duration such as 500ms, 5m or 1h30m")
+    match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|_| "is out of range"),
+        Err(_) => unstable::parse_duration(text),
+    }
 }
 
 impl NodeArgs {

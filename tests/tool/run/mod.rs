@@ -80,6 +80,21 @@ fn a_usage_error_runs_nothing() {
 }
 
 #[test]
+fn an_input_that_would_get_another_meaning_is_refused_with_advice() {
+    let servers = servers(1);
+
+    for (args, advice) in [
+        ("r --min-hold 5M -- echo ran", "minutes as in 5m"),
+        ("r --timeout 1year -- echo ran", "or years"),
+    ] {
+        Job::shell(&servers, &format!("redlock-fifo run {args}"), "").fails(2, advice);
+    }
+    assert_eq!(servers[0].keys(), [""; 0]);
+
+    Job::run(&servers, "r --timeout 1day", "echo ran").ends(0, &["ran"]);
+}
+
+#[test]
 fn a_busy_lock_has_an_exit_code_of_choice_and_can_be_silent() {
     let servers = servers(1);
     let first = ready(Job::run(&servers, "r", HOLD));
