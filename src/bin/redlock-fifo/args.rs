@@ -310,7 +310,13 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "N", conflicts_with = "shared")]
     pub(crate) permits: Option<u32>,
     /// How many of the permits to take
-    #[arg(long, value_name = "N", requires = "permits", default_value = "1")]
+    #[arg(
+        long,
+        value_name = "N",
+        requires = "permits",
+        conflicts_with = "shared",
+        default_value = "1"
+    )]
     pub(crate) take: u32,
     /// Give up after waiting this long for the servers and the lock (default: wait forever)
     #[arg(long, short = 'w', alias = "wait", value_name = "DURATION", value_parser = duration)]
@@ -321,7 +327,7 @@ pub(crate) struct RunArgs {
     /// With --no-wait: how long to wait while Redis is unreachable, or locks are paused after a
     /// restart or a failover; it must be below --min-hold [default: 60s, or at most three quarters
     /// of --min-hold]
-    #[arg(long, requires = "no_wait", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     server_timeout: Option<Duration>,
     /// The exit code if the lock was busy
     #[arg(long, short = 'E', value_name = "CODE", default_value = "1")]
@@ -339,7 +345,8 @@ pub(crate) struct RunArgs {
         hide_default_value = true
     )]
     pub(crate) min_hold: Duration,
-    /// End the command after this long: TERM, and KILL a quarter of the ttl later
+    /// End the command after this long: TERM, and KILL a quarter of the ttl later. It must be at
+    /// least --min-hold
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) max_hold: Option<Duration>,
     /// A text that `list`, `show` and `top` display with this request
@@ -348,7 +355,7 @@ pub(crate) struct RunArgs {
     /// How long the lock stays taken if this machine fails
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10s")]
     pub(crate) ttl: Duration,
-    /// Run this text with $SHELL -c instead of COMMAND
+    /// Run this text with $SHELL -c instead of COMMAND; only with a single NAME
     #[arg(
         long = "command",
         short = 'c',
@@ -365,9 +372,17 @@ pub(crate) struct RunArgs {
 impl RunArgs {
     /// Refuses the contradictions that the parser cannot see.
     pub(crate) fn validate(&self) -> Result<(), Failure> {
+        refuse_detached_values(&self.names)?;
         if self.script.is_none() && self.words.is_empty() {
             return Err(Failure::usage(
                 "no command: put `--` before it, as in `run NAME -- echo hi`",
+            ));
+        }
+        // In flock's style, `run NAME bash -c TEXT` would make `bash` the name of a second lock.
+        if self.script.is_some() && self.names.len() > 1 {
+            return Err(Failure::usage(
+                "-c needs exactly one name: put `--` between the names and the command, as in \
+                 `run NAME -- bash -c 'echo hi'`",
             ));
         }
         if self.permits.is_some() && self.names.len() > 1 {
@@ -378,6 +393,12 @@ impl RunArgs {
         {
             return Err(Failure::usage(
                 "--max-hold must be above zero, and at least --min-hold",
+            ));
+        }
+        // The parser would waive a `requires` for this as soon as `--timeout` is given.
+        if self.server_timeout.is_some() && !self.no_wait {
+            return Err(Failure::usage(
+                "--server-timeout needs --no-wait; --timeout covers both the servers and the lock",
             ));
         }
         if !self.min_hold.is_zero() && self.server_timeout() >= self.min_hold {
@@ -413,6 +434,38 @@ impl RunArgs {
         };
         vec![shell, "-c".into(), script.clone()]
     }
+}
+
+/// Refuses a value that a space has parted from its option, and that has thus become one of the
+/// `names`.
+pub(crate) fn refuse_detached_values(names: &[String]) -> Result<(), Failure> {
+    const BOOLEANS: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "1", "0"];
+
+    let words: Vec<String> = env::args_os()
+        .map(|word| word.to_string_lossy().into_owned())
+        .take_while(|word| word != "--")
+        .collect();
+
+    for (before, word) in words.iter().zip(words.iter().skip(1)) {
+        if !names.contains(word) || names.contains(before) {
+            continue;
+        }
+
+        if before == "--wait-after-cold-start" && BOOLEANS.contains(&word.to_lowercase().as_str()) {
+            return Err(Failure::usage(format!(
+                "write {before}=true or {before}=false"
+            )));
+        }
+
+        let value = before.rsplit('=').next().unwrap_or_default();
+        if names.len() > 1 && humantime::parse_duration(&format!("{value} {word}")).is_ok() {
+            return Err(Failure::usage(format!(
+                "write a duration without spaces, as in {value}{word}; if `{word}` is the name of a \
+                 lock, put it before the options"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Parses a number of seconds, or a duration with units.
@@ -504,9 +557,13 @@ impl NodeArgs {
         }
 
         let Some(password) = password.filter(|password| !password.is_empty()) else {
-            if !self.user.is_empty() && !urls_have_password {
+            let user = &self.user;
+            let urls_have_user =
+                urls.contains(&format!("://{user}:")) || urls.contains(&format!("user={user}"));
+            if !user.is_empty() && !urls_have_user {
                 return Err(Failure::usage(
-                    "--user needs a password in LOCK_PASSWORD or REDISCLI_AUTH",
+                    "--user needs a password in LOCK_PASSWORD; if the password is in the URL, put \
+                     the user there too",
                 ));
             }
             return Ok(None);

@@ -30,7 +30,8 @@ pub(super) struct Job {
 impl Job {
     /// Runs `script` under the lock. The job's process is the program itself.
     pub(super) fn run(servers: &[Server], options: &str, script: &str) -> Self {
-        let line = format!(r#"exec redlock-fifo run {options} --node-timeout 10s -c "$SCRIPT""#);
+        let line =
+            format!(r#"exec redlock-fifo run {options} --node-timeout 10s -- sh -c "$SCRIPT""#);
         Self::shell(servers, &line, script)
     }
 

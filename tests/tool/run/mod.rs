@@ -86,12 +86,23 @@ fn an_input_that_would_get_another_meaning_is_refused_with_advice() {
     for (args, advice) in [
         ("r --min-hold 5M -- echo ran", "minutes as in 5m"),
         ("r --timeout 1year -- echo ran", "or years"),
+        ("-n -q -E 0 r sh -c 'echo ran'", "`run NAME -- bash -c"),
+        ("r tar -c ls", "`run NAME -- bash -c"),
+        ("r -w 5 --server-timeout 1 -- echo ran", "needs --no-wait"),
+        ("r --shared --take 2 -- echo ran", "cannot be used with"),
+        ("r --wait-after-cold-start false -- echo ran", "start=false"),
+        ("r --min-hold 1h 30m -- echo ran", "as in 1h30m"),
+        ("--max-hold=2 hours r -- echo ran", "as in 2hours"),
+        (
+            "r -w 1 --user ann --nodes redis://:secret@a -- echo ran",
+            "put the user there",
+        ),
     ] {
         Job::shell(&servers, &format!("redlock-fifo run {args}"), "").fails(2, advice);
     }
     assert_eq!(servers[0].keys(), [""; 0]);
 
-    Job::run(&servers, "r --timeout 1day", "echo ran").ends(0, &["ran"]);
+    Job::run(&servers, "--timeout 1day r s", "echo ran").ends(0, &["ran"]);
 }
 
 #[test]

@@ -28,7 +28,7 @@ use self::{
     server::{Examined, Scope},
 };
 use crate::{
-    args::{Doctor, NodeArgs},
+    args::{Doctor, NodeArgs, refuse_detached_values},
     failure::{Failure, NOTHING},
     json,
     text::{complain, print},
@@ -65,6 +65,7 @@ fn own_settings(builder: &Builder) -> ClientSettings {
 
 /// Checks the deployment, prints the report, and returns the exit code.
 pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure> {
+    refuse_detached_values(&args.names)?;
     for name in &args.names {
         if unstable::keys_of_name(&nodes.key_prefix, name).is_empty() {
             return Err(Failure::usage(format!("{name:?} is not a valid name")));
