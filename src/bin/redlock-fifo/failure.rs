@@ -4,6 +4,8 @@ use std::io;
 
 use redlock_fifo::{BuildError, Error, ErrorKind};
 
+use crate::text::{explain, in_tool_terms};
+
 /// The exit code for a lock that is unused, a lease that was not revoked, or a deployment with a
 /// problem.
 pub(crate) const NOTHING: u8 = 1;
@@ -51,10 +53,10 @@ impl From<BuildError> for Failure {
                 for failure in failures {
                     message += &format!("; {}: {failure}", failure.node());
                 }
-                Self::new(UNAVAILABLE, message)
+                Self::new(UNAVAILABLE, in_tool_terms(message))
             }
-            BuildError::WrongServer(_) => Self::new(UNAVAILABLE, error.to_string()),
-            _ => Self::usage(error.to_string()),
+            BuildError::WrongServer(_) => Self::new(UNAVAILABLE, in_tool_terms(error)),
+            _ => Self::usage(in_tool_terms(error)),
         }
     }
 }
@@ -65,7 +67,7 @@ impl From<Error> for Failure {
             ErrorKind::InvalidArgument(_) => USAGE,
             _ => UNAVAILABLE,
         };
-        Self::new(code, error.to_string())
+        Self::new(code, explain(&error))
     }
 }
 

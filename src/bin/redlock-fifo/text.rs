@@ -2,10 +2,15 @@
 
 use std::{
     collections::BTreeSet,
+    fmt::Display,
     io::{self, Write as _, stderr, stdout},
 };
 
-use redlock_fifo::admin::{Inspection, Mode, RequestInfo};
+use redlock_fifo::{
+    Error,
+    admin::{Inspection, Mode, RequestInfo},
+    unstable::WrongServer,
+};
 
 /// Prints to stdout. Unlike `print!`, this does not panic if stdout is closed.
 pub(crate) fn print(text: &str) -> io::Result<()> {
@@ -31,6 +36,45 @@ pub(crate) fn plain(text: &str) -> String {
         }
     }
     plain
+}
+
+/// The settings that the library's messages name, and the tool's options for them.
+const OPTIONS: &[(&str, &str)] = &[
+    ("address_lag", "--address-lag"),
+    ("clock_drift_factor", "--clock-drift-factor"),
+    ("key_prefix", "--key-prefix"),
+    ("min_hold", "--min-hold"),
+    ("node_timeout", "--node-timeout"),
+    ("`nodes`", "`--nodes` (LOCK_NODES)"),
+    ("`partitions`", "`--partitions`"),
+    ("restart_grace", "--restart-grace"),
+    ("settings of the builder", "options; see --help"),
+    ("tls_ca_pem", "--cacert"),
+    ("tls_client_pem", "--cert and --key"),
+];
+
+/// Rewrites a message of the library, so that it advises the tool's options and variables.
+pub(crate) fn in_tool_terms(message: impl Display) -> String {
+    let mut message = message.to_string();
+    for (setting, option) in OPTIONS {
+        message = message.replace(setting, option);
+    }
+
+    // A sentinel's password belongs in the URL, as its own message says.
+    if !message.contains("sentinel_password") {
+        let problem = WrongServer::NeedsAuthentication.to_string();
+        let advice = format!("{problem} (set LOCK_PASSWORD, and perhaps --user)");
+        message = message.replace(&problem, &advice);
+    }
+    message
+}
+
+/// Like [`in_tool_terms`], but leaves the lock's name as it is.
+pub(crate) fn explain(error: &Error) -> String {
+    let problem = error.kind().to_string();
+    error
+        .to_string()
+        .replace(&problem, &in_tool_terms(&problem))
 }
 
 /// How many holders a summary names.

@@ -106,6 +106,25 @@ fn an_input_that_would_get_another_meaning_is_refused_with_advice() {
 }
 
 #[test]
+fn an_error_advises_the_tools_own_options_and_variables() {
+    let servers = servers(1);
+    let run = |options| Job::run(&servers, options, "echo ran");
+
+    run("r --restart-grace 1ms").fails(2, "`--restart-grace` must be");
+    run("r --cacert /dev/null").fails(2, "`--cacert` has no effect");
+
+    servers[0].run("LPUSH min_hold item");
+    let told = run("min_hold").ends(69, &[]);
+    assert!(
+        told.contains("lock `min_hold`") && told.contains("set --key-prefix"),
+        "{told}"
+    );
+
+    servers[0].run("CONFIG SET requirepass secret");
+    run("r").fails(69, "set LOCK_PASSWORD");
+}
+
+#[test]
 fn a_busy_lock_has_an_exit_code_of_choice_and_can_be_silent() {
     let servers = servers(1);
     let first = ready(Job::run(&servers, "r", HOLD));

@@ -33,7 +33,7 @@ use crate::{
     doctor,
     failure::{Failure, LOST},
     signals::{Signals, exit_code},
-    text::{complain, plain, who},
+    text::{complain, explain, in_tool_terms, plain, who},
 };
 
 const NOT_EXECUTABLE: u8 = 126;
@@ -119,7 +119,7 @@ impl Holder<'_> {
 
         let code = self.supervise(family, &guard).await?;
         if let Err(error) = guard.release().await {
-            complain(error.to_string());
+            complain(explain(&error));
         }
         Ok(code)
     }
@@ -349,14 +349,16 @@ async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
 
     let health = redlock.health();
     if !health.is_ready() {
-        notify(format!("waiting for the servers, which are {health}"));
+        let state = in_tool_terms(&health);
+        notify(format!("waiting for the servers, which are {state}"));
 
         // A first attempt to connect may still be under way, and only its failure shows the cause.
         sleep(CONNECT_TIMEOUT).await;
         let health = redlock.health();
         let mut problems = health.nodes().iter().filter_map(NodeHealth::problem);
         if !health.is_ready() && problems.any(|problem| problem.resumes_in().is_none()) {
-            notify(format!("the servers are still {health}"));
+            let state = in_tool_terms(&health);
+            notify(format!("the servers are still {state}"));
         }
         return;
     }
