@@ -216,7 +216,9 @@ async fn a_lock_is_revoked_only_once_but_can_then_be_freed() {
         read(&servers, &["show", "nightly"]).0["holders"][0]["revoked"],
         json!(true)
     );
-    assert_eq!(ask(&servers, &["revoke", "nightly", "--now"]).1, Some(0));
+    let (told, code) = ask(&servers, &["revoke", "nightly", "--now"]);
+    assert_eq!(code, Some(0));
+    assert!(told.contains("had already been revoked"), "{told}");
     assert!(
         web.admin()
             .inspect("nightly")

@@ -42,9 +42,14 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
     }
 
     if !args.json {
-        let summary = format!("{}: revoked the lease of {}", plain(name), plain(id));
-        let consequence = consequence(&args, id, inspection.holders());
-        print(&format!("{summary}\n{consequence}\n"))?;
+        let holder = inspection.holders().iter().find(|holder| holder.id() == id);
+        let summary = if holder.is_some_and(RequestInfo::is_revoked) {
+            "removed the lease that had already been revoked".to_owned()
+        } else {
+            format!("revoked the lease of {}", plain(id))
+        };
+        let consequence = consequence(&args, holder);
+        print(&format!("{}: {summary}\n{consequence}\n", plain(name)))?;
     }
     Ok(0)
 }
@@ -79,15 +84,13 @@ async fn not_revoked(admin: &Admin, name: &str, reason: &str) -> Failure {
     Failure::new(NOTHING, message)
 }
 
-/// Tells the operator when the lock is free, now that the lease of `id` has been revoked.
-fn consequence(args: &args::Revoke, id: &str, holders: &[RequestInfo]) -> String {
+/// Tells the operator when the lock is free, now that the lease of `holder` has been revoked.
+fn consequence(args: &args::Revoke, holder: Option<&RequestInfo>) -> String {
     if args.now {
         return NOW.to_owned();
     }
 
-    let with_min_hold = holders
-        .iter()
-        .find(|holder| holder.id() == id && !holder.min_hold().is_zero());
+    let with_min_hold = holder.filter(|holder| !holder.min_hold().is_zero());
     match with_min_hold {
         Some(holder) => format!(
             "The lock stays taken for {:.0?}, the rest of its min_hold. With --now it is free at \
