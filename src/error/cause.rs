@@ -133,6 +133,10 @@ pub enum Down {
     #[error("cannot connect: {0}")]
     Io(String),
     #[error(
+        "the socket file does not exist (start the server, or check the path against its `unixsocket`)"
+    )]
+    NoSocketFile,
+    #[error(
         "the server closed the new connection: it may be at maxclients, expect TLS (rediss://), or \
          be a proxy whose server is down or that lacks INFO (twemproxy)"
     )]
@@ -228,6 +232,12 @@ pub enum WrongServer {
     /// A command, or a pattern of keys.
     #[error("the user lacks permission for `{0}`")]
     MissingRights(String),
+    #[error(
+        "the user may not use this database (name another in the URL, or allow it with the ACL rule db=…)"
+    )]
+    ForbiddenDatabase,
+    #[error("the server replicates whole scripts (set lua-replicate-commands yes)")]
+    ReplicatesScripts,
     #[cfg_attr(not(feature = "tls"), allow(dead_code))]
     #[error("the TLS handshake failed: {0}")]
     Tls(String),
@@ -254,7 +264,11 @@ impl WrongServer {
     pub(super) fn may_pass(&self) -> bool {
         matches!(
             self,
-            Self::Tls(_) | Self::SeveralServers | Self::Unsupported(_) | Self::At { .. }
+            Self::Tls(_)
+                | Self::SeveralServers
+                | Self::ReplicatesScripts
+                | Self::Unsupported(_)
+                | Self::At { .. }
         )
     }
 

@@ -67,7 +67,8 @@ impl NodeError {
             Cause::WrongServer(problem) => match problem.root() {
                 WrongServer::NeedsAuthentication
                 | WrongServer::NeedsSentinelPassword
-                | WrongServer::MissingRights(_) => NodeErrorKind::PermissionDenied,
+                | WrongServer::MissingRights(_)
+                | WrongServer::ForbiddenDatabase => NodeErrorKind::PermissionDenied,
                 _ => NodeErrorKind::Misconfigured,
             },
         }

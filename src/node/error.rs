@@ -73,8 +73,13 @@ pub(super) fn no_connection(error: &RedisError) -> Cause {
         return Cause::ConnectionRefused;
     }
 
-    if is_forbidden(error) && error.to_string().contains("'select'") {
+    // redis-rs reports its own refused `SELECT` as `ERR`, so only the text shows the cause.
+    let detail = error.detail().unwrap_or_default();
+    if forbids_command(detail) && detail.contains("'select'") {
         return lacking("select");
+    }
+    if forbids_database(error) {
+        return WrongServer::ForbiddenDatabase.into();
     }
 
     // The operating system's text is about an address and never contains the login, so it is safe
@@ -150,6 +155,13 @@ pub(super) fn in_login(error: RedisError) -> RedisError {
 /// Whether the user is denied the command itself, rather than a key or channel.
 pub(super) fn is_forbidden(error: &RedisError) -> bool {
     error.code() == Some("NOPERM") && error.detail().is_some_and(forbids_command)
+}
+
+/// Whether the user is denied the database, as is possible from Valkey 9.1 on.
+pub(super) fn forbids_database(error: &RedisError) -> bool {
+    error
+        .detail()
+        .is_some_and(|detail| detail.contains("permissions to access database"))
 }
 
 /// Whether the server refuses a script because its keys are on several shards. Proxies put this

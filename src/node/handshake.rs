@@ -83,6 +83,10 @@ pub(super) async fn handshake(
 
     let has_record = match introduction.record_exists {
         Ok(count) => codec::number(&count).ok_or(Cause::Garbled)? > 0,
+        // Database 0 needs no `SELECT`, so only a command with a key shows this.
+        Err(error) if error::forbids_database(&error) => {
+            return Err(WrongServer::ForbiddenDatabase.into());
+        }
         Err(_) => false,
     };
 
@@ -414,6 +418,7 @@ fn read_probe(reply: &Value) -> Result<bool, Cause> {
     let (command, reason) = match text.split_once(' ').unwrap_or((text, "")) {
         ("", "") => return Ok(true),
         ("unheard", "") => return Ok(false),
+        ("verbatim", "") => return Err(WrongServer::ReplicatesScripts.into()),
         failure => failure,
     };
 

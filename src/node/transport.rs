@@ -397,8 +397,8 @@ fn into_result(reply: Value) -> RedisResult<Value> {
     }
 }
 
-/// Opens a socket, with TLS if the address asks for it. The outer error is a failure of the TLS
-/// handshake that this client has detected.
+/// Opens a socket, with TLS if the address asks for it. The outer error is a failure that this
+/// client has a message of its own for.
 async fn open_stream(
     address: &Address,
     resolved: &[SocketAddr],
@@ -409,7 +409,13 @@ async fn open_stream(
         return tls::connect(address, resolved, context).await;
     }
 
-    Ok(socket::dial(address, resolved, context).await)
+    let is_unix_socket = address.host().is_none();
+    match socket::dial(address, resolved, context).await {
+        Err(error) if is_unix_socket && error.kind() == io::ErrorKind::NotFound => {
+            Err(Down::NoSocketFile.into())
+        }
+        stream => Ok(stream),
+    }
 }
 
 /// The login for one attempt, with the password that is current now.

@@ -387,7 +387,7 @@ impl ServerUrl<'_> {
                 return Err("it has a parameter twice");
             }
             if !known.contains(&key.as_str()) {
-                return Err(unknown_parameter(key));
+                return Err(unknown_parameter(key, self.is_socket()));
             }
         }
         Ok(())
@@ -395,8 +395,12 @@ impl ServerUrl<'_> {
 }
 
 /// The error for an unknown parameter, with a hint at what the user may have meant.
-fn unknown_parameter(key: &str) -> &'static str {
+fn unknown_parameter(key: &str, is_socket: bool) -> &'static str {
     match key {
+        _ if is_socket => {
+            "it has an unknown parameter; a socket takes only `user`, `pass`, `db` and `protocol`, \
+             as in ?pass=password"
+        }
         "ssl" | "tls" => "it has an unknown parameter; rediss:// turns TLS on, and redis:// off",
         "db" => "it has an unknown parameter; the database belongs in the path, as in /3",
         "password" | "pass" | "username" | "user" => {
@@ -1020,6 +1024,7 @@ mod tests {
         for (url, cure) in [
             ("redis://a?family=6", "leave `family` out"),
             ("redis://a?password=x", "redis://:password@host"),
+            ("redis+unix:///a.sock?password=x", "?pass=password"),
             ("rediss://a?ssl_cert_reqs=required", "always verifies"),
             ("redis://0.0.0.0", "127.0.0.1"),
         ] {

@@ -5,8 +5,9 @@
 -- KEYS    two probe keys, which are in one hash slot only if all keys of the client are
 -- ARGV    the call's number, and the client's channel
 -- reply   {call, finding}. The finding is the first command that the user may not run, followed by
---         ' unknown' if the server lacks it; or else 'unheard' if scripts cannot publish to the
---         client, as behind some proxies (R4); or else ''.
+--         ' unknown' if the server lacks it; or 'verbatim' if the server replicates whole
+--         scripts, which then may not read the clock and write; or else 'unheard' if scripts cannot
+--         publish to the client, as behind some proxies (R4); or else ''.
 
 local key, set = KEYS[1], KEYS[2]
 local call, channel = ARGV[1], ARGV[2]
@@ -50,6 +51,7 @@ for _, trial in ipairs(TRIALS) do
   if refusal and not contains_any(refusal, EXCUSES) then
     local command = trial[1]
     if contains_any(refusal, DENIALS) then return { call, command } end
+    if string.find(refusal, 'non deterministic', 1, true) then return { call, 'verbatim' } end
     return { call, command .. ' unknown' }
   end
 end

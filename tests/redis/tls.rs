@@ -340,6 +340,20 @@ async fn a_certificate_of_an_old_version_is_refused_as_such() {
 }
 
 #[tokio::test]
+async fn a_servers_certificate_of_an_old_version_is_refused_with_the_cure() {
+    let authority = Authority::new("ours");
+    let identity = Identity {
+        certificate: OLD.0.to_owned(),
+        key: OLD.1.to_owned(),
+    };
+    let node = Encrypted::start(&identity, &authority, false);
+
+    let builder = patient().nodes([node.url("localhost")]);
+    let reason = problem(builder.tls_ca_pem(authority.pem)).await;
+    assert!(reason.contains("subjectAltName"), "{reason}");
+}
+
+#[tokio::test]
 async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
     let authority = Authority::new("ours");
     let mine = authority.sign(&["a"]);

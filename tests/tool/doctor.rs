@@ -751,3 +751,43 @@ async fn a_later_versions_client_with_another_drift_factor_is_found() {
         &["error clients: clock_drift_factor is 0.01"],
     );
 }
+
+#[test]
+fn a_missing_socket_file_is_named() {
+    let expected = ["error reach: the socket file does not exist"];
+    finds("redis+unix:///no/such/redis.sock", "", &expected);
+}
+
+#[test]
+fn a_database_that_the_user_may_not_use_is_named() {
+    let server = Server::start();
+    let database = |number: u8| format!("{}?db={number}", server.url());
+
+    run(&server, "ACL SETUSER default -select");
+    finds(&database(1), "", &["error rights: `select`"]);
+
+    // Only Valkey has permissions for single databases, from version 9.1 on.
+    let rule = server.try_command(&["ACL", "SETUSER", "default", "+select", "db=1"]);
+    if rule.is_ok() {
+        let expected = ["error rights: may not use this database"];
+        finds(&database(0), "", &expected);
+        finds(&database(2), "", &expected);
+        finds(&database(1), "", &[]);
+    }
+}
+
+#[test]
+fn a_server_that_replicates_whole_scripts_is_told_the_setting() {
+    let server = Server::start_with(&["--lua-replicate-commands", "no"]);
+
+    // Later versions ignore the setting.
+    if server.is_redis_6() {
+        finds(
+            &server.url(),
+            "",
+            &["error server: set lua-replicate-commands yes"],
+        );
+    } else {
+        finds(&server.url(), "", &[]);
+    }
+}

@@ -224,7 +224,7 @@ impl Cluster {
             let view = match reply {
                 Ok(view) if view.voter.topology.allows_poll() => return Ok(view),
                 Ok(view) => view,
-                Err(Cause::ConnectionRefused) => continue,
+                Err(Cause::ConnectionRefused | Cause::Down(Down::NoSocketFile)) => continue,
                 Err(error) => {
                     failure = error;
                     continue;

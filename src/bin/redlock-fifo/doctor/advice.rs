@@ -71,6 +71,14 @@ fn for_wrong_server(problem: &WrongServer) -> Advice {
             check: "rights",
             text: "Allow it with ACL SETUSER. The manual's page \"Deploying\" lists all commands.",
         },
+        WrongServer::ForbiddenDatabase => Advice {
+            check: "rights",
+            text: "ACL GETUSER shows the user's databases, and ACL SETUSER changes them.",
+        },
+        WrongServer::ReplicatesScripts => Advice {
+            check: "server",
+            text: "Change that setting on the primary and its replicas; yes is the default.",
+        },
         WrongServer::SeveralServers => Advice {
             check: "server",
             text: "Use a name that leads only to your Redis. Clients that reach different servers \
@@ -137,6 +145,10 @@ fn for_outage(down: &Down) -> Advice {
         Down::Dns(_) | Down::SlowDns => Advice {
             check: "dns",
             text: "Check the host name, and this machine's name servers.",
+        },
+        Down::NoSocketFile => Advice {
+            check: "reach",
+            text: "Check the path in the URL. In a container, mount the socket's directory.",
         },
         Down::Closed | Down::TooManyClients => Advice {
             check: "reach",

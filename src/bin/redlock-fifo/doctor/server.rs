@@ -332,7 +332,9 @@ async fn examine_replica(replica: &ProbedReplica, report: &mut Report) -> Option
     let mut connection = match &replica.connection {
         Ok(connection) => with_timeout(connection.clone()),
         Err(Cause::WrongServer(
-            problem @ (WrongServer::NeedsAuthentication | WrongServer::MissingRights(_)),
+            problem @ (WrongServer::NeedsAuthentication
+            | WrongServer::MissingRights(_)
+            | WrongServer::ForbiddenDatabase),
         )) => {
             let problem = format!("{name}: {problem}, so locks would stop after a failover");
             let advice = "Create the user with the same rights on each replica. Redis does not \
