@@ -178,7 +178,11 @@ pub enum Down {
     SlowLookUps,
     #[error("neither the replicas nor another client has acknowledged this client yet")]
     NotAdmitted,
-    #[error("its address leads to another process than the sentinels or shards know")]
+    #[error(
+        "its address leads to another process than the sentinels or shards know (if this lasts, \
+         check the addresses that they announce, and that sentinels have the servers' password as \
+         auth-pass)"
+    )]
     AnotherProcess,
     #[error("no shard serves the locks' hash slot")]
     SlotNotServed,
@@ -199,7 +203,7 @@ pub enum Down {
          sentinels were started from copies of one file, delete its line `sentinel myid`)"
     )]
     SharedId(String),
-    #[error("{}no majority of the {role}s names the same primary", lead_in(first))]
+    #[error("{}no majority of the {role}s names the same primary{}", lead_in(first), disagreement_advice(*role, first))]
     NoMajority {
         role: Role,
         first: Option<Box<Cause>>,
@@ -338,6 +342,15 @@ fn sentinel_advice(is_assumed: bool) -> &'static str {
         "list them all; if fewer exist, add ?sentinel_count=… to the URL"
     } else {
         "list them all; if some have stopped for good, run SENTINEL RESET on the others"
+    }
+}
+
+/// The advice for shards that have all replied, and may only spell the primary's address differently.
+fn disagreement_advice(role: Role, first: &Option<Box<Cause>>) -> &'static str {
+    if role == Role::Shard && first.is_none() {
+        " (if this lasts, give all members the same cluster-preferred-endpoint-type)"
+    } else {
+        ""
     }
 }
 

@@ -1,6 +1,6 @@
 //! `doctor`, on deployments that are sound and on those that are not.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use redlock_fifo::Builder;
 use serde_json::{Value, json};
@@ -790,4 +790,42 @@ fn a_server_that_replicates_whole_scripts_is_told_the_setting() {
     } else {
         finds(&server.url(), "", &[]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sentinels_that_lack_the_primarys_password_are_found() {
+    let primary = Server::start_tcp(&["--requirepass", SECRET]);
+    let sentinels = sentinels(&primary);
+    let hosts = sentinels.each_ref().map(host).join(",");
+    let url = format!("redis+sentinel://:{SECRET}@{hosts}/locks?sentinel_count=2");
+
+    for sentinel in &sentinels {
+        run(sentinel, &format!("SENTINEL SET locks auth-pass {SECRET}"));
+        let details = || sentinel.command(&["SENTINEL", "MASTER", "locks"]);
+        let knows_run_id = || {
+            let fields: BTreeMap<String, String> = redis::from_redis_value(details()).unwrap();
+            !fields["runid"].is_empty()
+        };
+        until("the sentinel knows the primary", knows_run_id).await;
+    }
+    assert!(!doctor(&url, "").0.contains("flag it as down"));
+
+    for sentinel in &sentinels {
+        run(
+            sentinel,
+            "SENTINEL SET locks auth-pass wrong down-after-milliseconds 100",
+        );
+        until("the primary is flagged", || {
+            sentinel.info("master0").contains("down")
+        })
+        .await;
+    }
+    let (told, _) = doctor(&url, "");
+    assert!(told.contains("2 of 2 sentinels flag it as down"), "{told}");
+    assert!(told.contains("SENTINEL SET NAME auth-pass"), "{told}");
+
+    primary.restart();
+    let (told, _) = doctor(&url, "");
+    assert!(told.contains("password as auth-pass"), "{told}");
+    assert!(told.contains("SENTINEL SET NAME auth-pass"), "{told}");
 }

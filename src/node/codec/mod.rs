@@ -40,7 +40,10 @@ pub(crate) use self::{
 };
 pub(super) use self::{
     answer::{failure, read},
-    plain::{ClusterMember, Shards, host_and_port, sentinel_field, sentinel_run_id, shards, time},
+    plain::{
+        ClusterMember, Shards, host_and_port, sentinel_field, sentinel_run_id, sentinel_sees_down,
+        shards, time,
+    },
     script::PinnedScript,
     value::{array, number, shown},
 };

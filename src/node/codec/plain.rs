@@ -33,6 +33,11 @@ pub(in crate::node) fn sentinel_field(reply: &Value, name: &str) -> Option<u64> 
     digits(field(reply, name)?)
 }
 
+/// Whether a reply to `SENTINEL MASTER` says that this sentinel takes the primary to be down.
+pub(in crate::node) fn sentinel_sees_down(reply: &Value) -> bool {
+    field(reply, "flags").is_some_and(|flags| flags.contains("s_down"))
+}
+
 /// The run id in a reply to `SENTINEL MASTER`, if that reply is about the server at `address`.
 pub(in crate::node) fn sentinel_run_id<'a>(
     reply: &'a Value,

@@ -52,6 +52,9 @@ pub(super) struct Sentinel<'a> {
     /// For how many milliseconds this sentinel lets the primary be silent.
     #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     pub(super) down_after: Option<u64>,
+    /// Whether this sentinel takes the primary to be down.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+    pub(super) sees_down: bool,
 }
 
 impl Voter for Sentinel<'_> {
@@ -250,6 +253,7 @@ impl SentinelGroup {
             line,
             known_sentinels: usize::try_from(peers + 1).unwrap_or(usize::MAX),
             down_after: codec::sentinel_field(&details, "down-after-milliseconds"),
+            sees_down: codec::sentinel_sees_down(&details),
         };
 
         Ok(View {

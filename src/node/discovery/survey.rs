@@ -25,6 +25,8 @@ pub struct Sentinels {
     pub monitor_a_name: bool,
     /// The longest `down-after-milliseconds` among them.
     pub down_after: Duration,
+    /// How many of them take the primary to be down.
+    pub see_down: usize,
     /// How many of them could not lead a failover, because they reach too few others.
     pub without_quorum: usize,
     /// Whether the user may ask them that.
@@ -52,6 +54,7 @@ pub(super) async fn survey(group: &SentinelGroup) -> Sentinels {
         assumed: group.least,
         monitor_a_name: poll.views().any(|view| view.primary.needs_dns()),
         down_after: Duration::from_millis(down_after.unwrap_or(0)),
+        see_down: poll.views().filter(|view| view.voter.sees_down).count(),
         without_quorum: checks.iter().filter(|check| **check == Some(false)).count(),
         is_quorum_checked: checks.iter().all(Option::is_some),
         failures,

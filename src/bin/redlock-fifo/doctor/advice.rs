@@ -175,7 +175,18 @@ fn for_outage(down: &Down) -> Advice {
             check: "sentinel",
             text: "Give each sentinel an id of its own, and then run SENTINEL RESET on each.",
         },
+        Down::NoMajority { first: None, .. } => Advice {
+            check: "reach",
+            text: "All shards reply, so compare their CLUSTER SLOTS. Unless a failover is under way, \
+                   set cluster-preferred-endpoint-type to the same value on all members.",
+        },
         Down::SlotNotServed | Down::NoMajority { .. } => CLUSTER,
+        Down::At { cause, .. } if **cause == Down::AnotherProcess.into() => Advice {
+            check: "reach",
+            text: "If sentinels flag the primary as down, give them its password with SENTINEL SET \
+                   NAME auth-pass. Otherwise wait for the failover, or check the addresses that the \
+                   servers announce (cluster-announce-ip, replica-announce-ip).",
+        },
         Down::At {
             role: Role::Primary,
             ..
@@ -186,5 +197,25 @@ fn for_outage(down: &Down) -> Advice {
         },
         // The other outages have no remedy of their own, but the failure behind them may.
         _ => down.underlying().map_or(NOT_RUNNING, for_cause),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_endpoint_type_is_suspected_only_if_all_shards_reply() {
+        let setting = "cluster-preferred-endpoint-type";
+
+        for (role, first, is_suspected) in [
+            (Role::Shard, None, true),
+            (Role::Shard, Some(Box::new(Cause::TimedOut)), false),
+            (Role::Sentinel, None, false),
+        ] {
+            let cause = Cause::from(Down::NoMajority { role, first });
+            assert_eq!(cause.to_string().contains(setting), is_suspected);
+            assert_eq!(for_cause(&cause).text.contains(setting), is_suspected);
+        }
     }
 }

@@ -167,6 +167,9 @@ async fn examine_node(probe: Probe, scope: &Scope<'_>) -> NodeOutcome {
     let mut findings = Report::default();
     if let Some(sentinels) = &probe.sentinels {
         check_sentinels(sentinels, &mut findings);
+        if probe.server.is_ok() {
+            check_primary_is_seen(sentinels, &mut findings);
+        }
     }
 
     let examined = match probe.server {
@@ -212,6 +215,23 @@ fn check_sentinels(sentinels: &Sentinels, report: &mut Report) {
     check_missing_sentinels(sentinels, report);
 }
 
+/// Reports sentinels that take a working primary to be down. They would not learn its new run id
+/// after a restart, and clients would then refuse it.
+fn check_primary_is_seen(sentinels: &Sentinels, report: &mut Report) {
+    let Sentinels {
+        see_down, reached, ..
+    } = *sentinels;
+    if see_down > 0 {
+        let problem = format!(
+            "the primary replies, but {see_down} of {reached} sentinels flag it as down, so locks \
+             can stop when it restarts or fails"
+        );
+        let advice = "Give each sentinel the servers' password with SENTINEL SET NAME auth-pass \
+                      (and auth-user), and check that it can reach the primary.";
+        report.error("sentinel", problem, advice);
+    }
+}
+
 /// Reports sentinels that could not agree on a failover, or that this could not be checked.
 fn check_sentinel_quorum(sentinels: &Sentinels, report: &mut Report) {
     // Sentinels with the same id ignore each other, and that cause is reported on its own.
@@ -226,7 +246,8 @@ fn check_sentinel_quorum(sentinels: &Sentinels, report: &mut Report) {
             sentinels.without_quorum, sentinels.reached
         );
         let advice = "Let the sentinels reach each other; see sentinel announce-ip and \
-                      sentinel-pass. If they have only just started, try again.";
+                      sentinel-pass. They meet through the primary, so they also need its password \
+                      as auth-pass. If they have only just started, try again.";
         report.error("sentinel", problem, advice);
     } else if !sentinels.is_quorum_checked {
         let problem = "it was not checked whether the sentinels can agree on a failover";
