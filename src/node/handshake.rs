@@ -311,13 +311,14 @@ async fn check_abilities(
     listen: bool,
 ) -> Result<Abilities, Cause> {
     // The subscription goes out before the probe, which checks that the server counts this client
-    // as a subscriber. If not, scripts would take the client's waiters for dead (R4).
-    let (loaded, subscribed, heard, key_access, has_sentinels) = join5(
+    // as a subscriber. If not, scripts would take the client's waiters for dead (R4). The probe goes
+    // last, because a torn push can swallow a later reply, and the handshake would then time out.
+    let (loaded, has_sentinels, key_access, subscribed, heard) = join5(
         connection.request(&batch.load()),
+        has_sentinels(connection, identity),
+        check_key_patterns(connection, context),
         subscribe(connection, context, listen),
         probe(connection, context),
-        check_key_patterns(connection, context),
-        has_sentinels(connection, identity),
     )
     .await;
 

@@ -829,3 +829,16 @@ async fn sentinels_that_lack_the_primarys_password_are_found() {
     assert!(told.contains("password as auth-pass"), "{told}");
     assert!(told.contains("SENTINEL SET NAME auth-pass"), "{told}");
 }
+
+/// `tests/versions/run` has a Valkey that tears pushes.
+#[test]
+fn a_server_with_many_io_threads_gets_the_same_verdict_every_time() {
+    let server = Server::start_tcp(&["--io-threads", "8"]);
+    let must_warn = server.info("valkey_version") == "9.1.0";
+
+    for _ in 0..20 {
+        let (told, _) = doctor(&server.url(), "");
+        assert!(!told.contains("error:"), "{told}");
+        assert!(!must_warn || told.contains("corrupts long"), "{told}");
+    }
+}
