@@ -22,10 +22,10 @@
 //! }
 //! ```
 //!
-//! You hold the lock until you drop the guard, however long that takes. The ten seconds are the
-//! lock's *ttl*, its time to live in Redis. The client keeps renewing the lock in the background,
-//! so the ttl need not cover your work. It decides how long the lock stays taken if your process
-//! dies, and how long an outage of Redis the lock survives.
+//! You hold the lock until you drop the guard. The ten seconds are the lock's *ttl*, its time to
+//! live in Redis. The client keeps renewing the lock in the background, so the ttl need not cover
+//! your work, unless that work [blocks its thread](#runtimes). The ttl decides how long the lock
+//! stays taken if your process dies, and how long an outage of Redis the lock survives.
 //!
 //! `lock` fails if the queue stands still for 12 s, for example because one holder works for that
 //! long. Add [`.wait_forever()`](LockRequest::wait_forever) or
@@ -104,6 +104,10 @@
 //! and I/O for real servers. After that runtime has ended, every call that needs the nodes fails
 //! with [`ErrorKind::Stopped`]. The client's futures may be polled on any Tokio runtime that has
 //! time enabled. Like `tokio::time::sleep`, they panic outside of one.
+//!
+//! One blocking call on the client's runtime can stop its renewals, even if other workers are idle.
+//! If your service blocks, or a static client must outlive the runtime that first uses it, give the
+//! client [its own thread](docs::recipes#a-client-on-its-own-thread).
 
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]

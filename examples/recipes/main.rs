@@ -9,6 +9,7 @@
 mod cache_fill;
 mod deploy_queue;
 mod long_job;
+mod own_thread;
 mod permits;
 mod readme;
 mod serverless;
@@ -18,12 +19,13 @@ mod transfer;
 use std::{env, time::Duration};
 
 use anyhow::{Result, bail};
-use redlock_fifo::FifoRedlock;
+use redlock_fifo::{Builder, FifoRedlock, testing::MemoryDeployment};
 
-const RECIPES: [&str; 7] = [
+const RECIPES: [&str; 8] = [
     "cache_fill",
     "deploy_queue",
     "long_job",
+    "own_thread",
     "permits",
     "readme",
     "serverless",
@@ -32,16 +34,20 @@ const RECIPES: [&str; 7] = [
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let redlock = match env::var("LOCK_NODES") {
-        Ok(urls) => FifoRedlock::connect(urls).await?,
-        Err(_) => FifoRedlock::in_memory(3),
-    };
+    let redlock = builder().connect().await?;
 
     let wanted = env::args().nth(1).unwrap_or_default();
     let outcome = run(&wanted, &redlock).await;
 
     redlock.shutdown(Duration::from_secs(10)).await?;
     outcome
+}
+
+fn builder() -> Builder {
+    match env::var("LOCK_NODES") {
+        Ok(urls) => FifoRedlock::builder().nodes(urls),
+        Err(_) => FifoRedlock::builder().memory(&MemoryDeployment::new(3)),
+    }
 }
 
 async fn run(wanted: &str, redlock: &FifoRedlock) -> Result<()> {
@@ -60,6 +66,7 @@ async fn demo(recipe: &str, redlock: &FifoRedlock) -> Result<()> {
         "cache_fill" => cache_fill::demo(redlock).await,
         "deploy_queue" => deploy_queue::demo(redlock).await,
         "long_job" => long_job::demo(redlock).await,
+        "own_thread" => own_thread::demo().await,
         "permits" => permits::demo(redlock).await,
         "readme" => readme::demo(redlock).await,
         "serverless" => serverless::demo(redlock).await,
