@@ -262,7 +262,8 @@ impl FifoRedlock {
     }
 
     /// Shuts this client and all its clones down, and gives the work under its locks up to `limit`
-    /// to finish. Await this before the process ends, so that its locks are free at once.
+    /// to finish. Await this before the process ends, so that its locks are free at once. Drop your
+    /// own guards first, or this waits for them until `limit`.
     ///
     /// Waiting and new requests fail with [`ErrorKind::ShutDown`](crate::ErrorKind::ShutDown).
     /// Guards are renewed as before. The work of [`run`](LockRequest::run),

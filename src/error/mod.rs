@@ -266,7 +266,8 @@ impl fmt::Display for StillHeld {
         let (shown, others) = self.names.split_at(self.names.len().min(SHOWN));
         write!(
             f,
-            "the shutdown ended before these locks were released; they will expire: {shown:?}"
+            "the shutdown ended before these locks were released (if its caller holds one, drop \
+             that guard first); they will expire: {shown:?}"
         )?;
         if !others.is_empty() {
             write!(f, " and {} more", others.len())?;

@@ -54,6 +54,7 @@ use crate::{
 /// | `if request.await.is_ok() {` | The guard is dropped before the block. |
 /// | `_ = request => {` in `select!` | The branch also runs after an error. |
 /// | `let _guard = request.await;` | The variable may hold an error. Add the `?`. |
+/// | `let _guard = timeout(limit, request).await?;` | The variable may hold the request's own error, by default after 12 s. Use [`wait_timeout`](Self::wait_timeout). |
 /// | `let _guard = request;` | Nothing is sent. Add `.await?`. |
 /// | `let _guard = request.enqueue().await?;` | That is only a ticket. Call [`Ticket::acquire`]. |
 ///
@@ -146,7 +147,8 @@ impl LockRequest {
     /// Defaults to zero. Use it for a job that every instance tries at each tick, so that one
     /// with a late clock does not run it again. It must exceed the clocks' difference plus
     /// [`wait_for_servers`](Self::wait_for_servers), and be no longer than `max_hold`. The job
-    /// then runs at most once per tick: if the winner dies, no other instance takes over.
+    /// then runs at most once per tick: if the winner dies, no other instance takes over. Stay well
+    /// below the job's period, or the next tick finds the lock taken and is skipped.
     ///
     /// The guard is returned only when a majority of the nodes and their replicas have the hold
     /// ([S10](crate::docs::guarantees#safety)). That takes one more round trip, or about six with

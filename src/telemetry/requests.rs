@@ -331,7 +331,8 @@ fn help_for_loss(why: LeaseLost) -> &'static str {
     match why {
         LeaseLost::MaxHold => "the work is stuck, or max_hold is too short for it",
         LeaseLost::ShutDown => {
-            "the work is stuck, or the shutdown's time limit is too short for it"
+            "drop your own guards before you call shutdown; if you did, the work is stuck, or the \
+             shutdown's time limit is too short for it"
         }
         LeaseLost::Revoked => "ask the operator who revoked the lease",
         LeaseLost::QuorumLost => DELETED,

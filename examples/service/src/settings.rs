@@ -10,6 +10,9 @@
 //! | `DATABASE` | in memory | an SQLite file, which all replicas must share |
 //! | `TICK` | `60s` | the interval between two reports |
 //! | `SHUTDOWN_TIMEOUT` | `9s` | fits into Compose's 10 s; on Kubernetes, set `25s` |
+//!
+//! Also raise `SHUTDOWN_TIMEOUT` to `25s`, and Compose's `stop_grace_period` above that, if Redis has
+//! replicas. A tick can wait 13 s for a frozen Redis replica, and is skipped if the shutdown ends first.
 
 use std::{env, time::Duration};
 

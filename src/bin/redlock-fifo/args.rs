@@ -336,7 +336,8 @@ pub(crate) struct RunArgs {
     #[arg(long, short)]
     pub(crate) quiet: bool,
     /// Keep the lock taken for this long after the command's start, even if it ends sooner. The
-    /// tool does not wait for that
+    /// tool does not wait for that. Stay well below a scheduled job's period, or its next run is
+    /// skipped
     #[arg(
         long,
         value_name = "DURATION",
