@@ -55,7 +55,8 @@ impl Error {
     /// [`TimedOut`](ErrorKind::TimedOut) and [`QueueFull`](ErrorKind::QueueFull).
     ///
     /// A busy lock is an ordinary outcome. An outage of Redis never counts as busy, so report all
-    /// other errors.
+    /// other errors. For half a second after a reconnect, a lock can also be busy because this
+    /// client's own release is still pending.
     pub fn is_busy(&self) -> bool {
         matches!(
             self.kind,
