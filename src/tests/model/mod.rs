@@ -40,7 +40,13 @@ fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -
     let mut failures = Vec::new();
     for scenario in scenarios {
         let name = scenario.name;
-        let findings = search(&scenario, budget);
+        // A breadth-first search would far exceed a small budget, because it checks that only every
+        // 1,500 states. Random walks keep to the budget, and get deeper.
+        let findings = if budget < states {
+            walk(&scenario, budget, None)
+        } else {
+            search(&scenario, budget)
+        };
         println!(
             "{name}: {} states, depth {}",
             findings.states, findings.depth
