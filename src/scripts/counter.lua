@@ -24,9 +24,10 @@ local shared_key, shared_before, shared_now
 -- Every free lock comes through here, so this compares numbers instead of calling `math.max`.
 local function raise_counter(key, own_key, step, least)
   if not counters then
-    counters = {}
     shared_before = shared_key and tonumber(redis.call('GET', shared_key) or 0) or 0
     shared_now = shared_before
+    -- Set this only after the GET, which can fail. batch.lua then repeats it, and reports the error.
+    counters = {}
   end
 
   local own = counters[key]

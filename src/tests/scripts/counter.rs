@@ -2,6 +2,7 @@
 
 use super::subject::{MINUTE, Subject};
 use crate::{
+    error::Cause,
     node::codec::{self, Invocation},
     proto::message::{Command, Reply},
 };
@@ -166,4 +167,14 @@ fn s2_with_two_nodes_a_floor_reaches_the_own_counter_although_the_shared_one_is_
         .parse()
         .expect("all digits");
     assert!(own >= floor);
+}
+
+#[test]
+fn a_shared_counter_of_the_wrong_type_is_reported_as_such() {
+    let mut subject = Subject::new();
+    subject.play("redis SADD :redlock-fifo:seq wrong");
+
+    let command = subject.command("enqueue a");
+    let (_clock, replies) = subject.call(&Invocation::batch(&[command], 1 << 50, 1, ""));
+    assert_eq!(codec::replies(&replies), [Err(Cause::NotALock)]);
 }
