@@ -10,7 +10,7 @@ use std::{
 
 use redlock_fifo::FifoRedlock;
 use rusqlite::Connection;
-use test_support::{Server, eventually, example, sentinel::Group, soon, until};
+use test_support::{Server, eventually, example, send_signal, sentinel::Group, soon, until};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -57,11 +57,7 @@ impl Replica {
     }
 
     fn signal(&self, name: &str) {
-        let id = self.process.id().unwrap().to_string();
-        let kill = std::process::Command::new("kill")
-            .args(["-s", name, &id])
-            .status();
-        assert!(kill.unwrap().success());
+        send_signal(self.process.id().unwrap(), name);
     }
 
     async fn exits_cleanly(&mut self) {

@@ -22,6 +22,7 @@ use test_support::{
     Server,
     cluster::{Cluster, move_slot},
     proxy::Proxy,
+    send_signal,
     sentinel::Group,
     servers, until, urls,
 };
@@ -288,9 +289,9 @@ impl Clients {
 
     /// Stops the first client while the others go on, and later replaces it with a new process.
     async fn pause_and_kill_one(&mut self) {
-        signal(&self.processes[0], "-STOP");
+        send_signal(self.processes[0].id(), "STOP");
         self.wait_for_progress().await;
-        signal(&self.processes[0], "-CONT");
+        send_signal(self.processes[0].id(), "CONT");
         self.wait_for_progress().await;
 
         let successor = self.spawn();
@@ -326,11 +327,6 @@ impl Drop for Clients {
             }
         }
     }
-}
-
-fn signal(process: &Child, name: &str) {
-    let id = process.id().to_string();
-    Command::new("kill").args([name, &id]).status().unwrap();
 }
 
 /// Merges the leases of all processes into one history, in which each begins and ends.

@@ -10,7 +10,7 @@ pub mod sentinel;
 mod server;
 
 pub use clients::*;
-pub use server::Server;
+pub use server::{Server, send_signal};
 
 /// Chooses the size of a large test: `small` for a plain `cargo test`, which is not optimized, and
 /// `full` if `FULL_SIZE` is set, as in CI.

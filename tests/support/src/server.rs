@@ -6,7 +6,9 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs,
+    env,
+    fmt::Display,
+    fs,
     io::{self, BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
     os::unix::net::UnixStream,
@@ -337,13 +339,7 @@ impl Server {
     fn signal(&self, signal: &str) {
         let running = self.running.lock().expect("not poisoned");
         let pid = &running.as_ref().expect("it runs").pid;
-        let sent = Command::new("sh")
-            .args(["-c", &format!("kill -{signal} {pid}")])
-            .status();
-        assert!(
-            sent.expect("a shell").success(),
-            "{signal} was not delivered"
-        );
+        send_signal(pid, signal);
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
@@ -365,4 +361,15 @@ impl Drop for Server {
         }
         let _ = fs::remove_dir_all(&self.dir);
     }
+}
+
+/// Sends a `signal` such as `TERM` to a process. Slim images have `kill` only as part of the shell.
+pub fn send_signal(pid: impl Display, signal: &str) {
+    let sent = Command::new("sh")
+        .args(["-c", &format!("kill -{signal} {pid}")])
+        .status();
+    assert!(
+        sent.expect("a shell").success(),
+        "{signal} was not delivered"
+    );
 }
