@@ -35,7 +35,7 @@ local TRIALS = {
 local EXCUSES = { 'key', 'OOM', 'READONLY', 'MISCONF', 'NOREPLICAS' }
 
 -- How servers of different versions say that the user may not run a command.
-local DENIALS = { "can't run this command", 'no permissions' }
+local DENIALS = { "can't run this command", 'no permissions to run' }
 
 local function contains_any(text, phrases)
   for _, phrase in ipairs(phrases) do
@@ -48,9 +48,11 @@ for _, trial in ipairs(TRIALS) do
   local reply = redis.pcall(unpack(trial))
   local refusal = type(reply) == 'table' and reply.err
 
+  -- A denial may name the user, and a name such as 'valkey' must not pass for an excuse.
+  local command = trial[1]
+  if refusal and contains_any(refusal, DENIALS) then return { call, command } end
+
   if refusal and not contains_any(refusal, EXCUSES) then
-    local command = trial[1]
-    if contains_any(refusal, DENIALS) then return { call, command } end
     if string.find(refusal, 'non deterministic', 1, true) then return { call, 'verbatim' } end
     return { call, command .. ' unknown' }
   end

@@ -119,6 +119,17 @@ async fn a_missing_right_is_named() {
     assert_eq!(missing_right(&all("-zrangebyscore")).await, "zrangebyscore");
 }
 
+/// From Redis 7.2 on, a denial names the user.
+#[tokio::test]
+async fn no_user_name_hides_a_missing_right() {
+    let server = Server::start();
+    server.run("ACL SETUSER keycloak on >hunter2 ~* +@all -pexpireat");
+
+    let url = format!("{}?user=keycloak&pass=hunter2", server.url());
+    let expected = WrongServer::MissingRights("pexpireat".to_owned());
+    assert_eq!(Rig::problem(&url).await, expected);
+}
+
 #[tokio::test]
 async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
     let server = Server::start();
