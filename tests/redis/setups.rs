@@ -1,6 +1,8 @@
 //! Servers as people set them up: passwords, users with few rights, databases, addresses, sockets.
 
 use std::{
+    io::{self, Write},
+    net::TcpListener,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -156,6 +158,14 @@ async fn a_unix_socket_with_a_password_and_a_database() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_on_ipv6() {
+    let is_required = std::env::var_os("REQUIRE_IPV6").is_some();
+    if !is_required && TcpListener::bind("[::1]:0").is_err() {
+        // `tests/run` repeats this line. The test harness would hide an `eprintln!`.
+        let notice = b"\nNOT TESTED: IPv6, because this machine cannot listen on ::1\n";
+        io::stderr().write_all(notice).expect("written");
+        return;
+    }
+
     let server = Server::start_tcp(&["--bind", "127.0.0.1", "::1"]);
     all_works(&format!("redis://[::1]:{}", server.port())).await;
 }
