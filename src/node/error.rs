@@ -234,6 +234,9 @@ fn refusal(code: &str, detail: &str) -> Cause {
         "ERR" if detail.starts_with("DB index is out of range") => {
             unsupported("the server has no such database")
         }
+        "ERR" if detail.starts_with("SELECT is not allowed in cluster mode") => {
+            unsupported("a cluster has only database 0 (remove the number from the URL)")
+        }
         // The server's text is not passed on, so name the command that every call for a lock uses.
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
         "WRONGTYPE" => Cause::NotALock,

@@ -137,10 +137,14 @@ fn refusal(error: &io::Error) -> Option<Cause> {
             "the issuer of the server's certificate is unknown (in a slim image, install the \
              package ca-certificates; for a private authority, set tls_ca_pem)",
         )),
-        // rustls has no variant for this error of its verifier.
+        // rustls has no variant for these two errors of its verifier.
         other if other.to_string().contains("UnsupportedCertVersion") => Some(failed(
             "the server's certificate is not of X.509 version 3 (issue it again, with a \
              subjectAltName for the server's name)",
+        )),
+        other if other.to_string().contains("CaUsedAsEndEntity") => Some(failed(
+            "the server's certificate is that of an authority (issue it again, with \
+             basicConstraints=CA:FALSE and a subjectAltName for the server's name)",
         )),
         other => Some(failed(&other.to_string())),
     }

@@ -397,8 +397,8 @@ fn into_result(reply: Value) -> RedisResult<Value> {
     }
 }
 
-/// Opens a socket, with TLS if the address asks for it. The outer error is a failure that this
-/// client has a message of its own for.
+/// Opens a socket, with TLS if the address asks for it. The outer error is already classified: a
+/// failed TLS handshake, or a missing socket file.
 async fn open_stream(
     address: &Address,
     resolved: &[SocketAddr],

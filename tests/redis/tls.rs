@@ -340,17 +340,19 @@ async fn a_certificate_of_an_old_version_is_refused_as_such() {
 }
 
 #[tokio::test]
-async fn a_servers_certificate_of_an_old_version_is_refused_with_the_cure() {
+async fn an_unfit_certificate_of_a_server_is_refused_with_the_cure() {
     let authority = Authority::new("ours");
-    let identity = Identity {
-        certificate: OLD.0.to_owned(),
-        key: OLD.1.to_owned(),
-    };
-    let node = Encrypted::start(&identity, &authority, false);
+    let authoritys_key = authority.issuer.key().serialize_pem();
 
-    let builder = patient().nodes([node.url("localhost")]);
-    let reason = problem(builder.tls_ca_pem(authority.pem)).await;
-    assert!(reason.contains("subjectAltName"), "{reason}");
+    for (certificate, key, cure) in [
+        (OLD.0.to_owned(), OLD.1.to_owned(), "version 3"),
+        (authority.pem.clone(), authoritys_key, "CA:FALSE"),
+    ] {
+        let node = Encrypted::start(&Identity { certificate, key }, &authority, false);
+        let builder = patient().nodes([node.url("localhost")]);
+        let reason = problem(builder.tls_ca_pem(authority.pem.clone())).await;
+        assert!(reason.contains(cure), "{reason}");
+    }
 }
 
 #[tokio::test]

@@ -759,6 +759,16 @@ fn a_missing_socket_file_is_named() {
 }
 
 #[test]
+fn a_database_that_a_cluster_lacks_is_named() {
+    let member = Server::start_tcp(&["--cluster-enabled", "yes"]);
+    finds(
+        &format!("{}/1", member.url()),
+        "",
+        &["error server: database"],
+    );
+}
+
+#[test]
 fn a_database_that_the_user_may_not_use_is_named() {
     let server = Server::start();
     let database = |number: u8| format!("{}?db={number}", server.url());

@@ -203,8 +203,8 @@ impl Cluster {
             .await
     }
 
-    /// The first usable view from `queries`. Fails with [`Cause::ConnectionRefused`] only if all of them
-    /// fail that way, because the caller takes that as proof that all the servers have stopped.
+    /// The first usable view from `queries`. Fails with [`Cause::ConnectionRefused`] only if each server
+    /// refuses the connection or has no socket file. To the caller, that proves that all have stopped.
     ///
     /// A member that has just joined knows only some of the shards, so the primary must confirm that
     /// the cluster is really too small for a poll. If that primary fails, another member may know of

@@ -80,8 +80,8 @@ impl Checker<'_> {
         };
 
         let problem = format!("the user may not access the key {denied}");
-        let advice = "Allow ~PREFIX* and ~{PREFIX*. If the user may lock only some names, pass \
-                      those to doctor.";
+        let advice = "Check --key-prefix, and allow ~PREFIX* and ~{PREFIX*. If the user may lock \
+                      only some names, pass those to doctor.";
         if names.is_empty() {
             // The name was made up, and the user may be limited to other names on purpose.
             self.report.warning("rights", problem, advice);
