@@ -40,7 +40,8 @@ async fn f2_a_waiter_still_gives_up_in_a_stalled_queue() {
     let redlock = with_defaults(&nodes(&[2; 3])).await;
     let _holder = redlock.lock("r", TTL).await.unwrap();
     let asked = Instant::now();
-    for outcome in join_all((0..300).map(|_| redlock.lock("r", secs(1)))).await {
+    let waiters = test_support::size(120, 300);
+    for outcome in join_all((0..waiters).map(|_| redlock.lock("r", secs(1)))).await {
         assert!(
             matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
             "{outcome:?}"

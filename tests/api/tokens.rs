@@ -79,7 +79,7 @@ async fn tokens(ahead: i64, pauses: [u64; 2]) -> (u64, u64) {
 #[tokio::test(start_paused = true)]
 async fn s2_tokens_rise_over_two_restarts_within_a_grace() {
     let mut lower = Vec::new();
-    for ahead in [0, 2, 5, 9, -9, 13, -13] {
+    for ahead in test_support::size(vec![13, -13], vec![0, 2, 5, 9, -9, 13, -13]) {
         for pauses in [[100, 700], [1000, 1000], [3000, 2000], [10_000, 2000]] {
             let (first, second) = tokens(ahead, pauses).await;
             if second <= first {
