@@ -162,11 +162,10 @@ fn a_wrong_list_of_nodes_is_found() {
 #[test]
 fn a_slow_round_trip_is_found() {
     let server = Server::start();
-    let proxy = Proxy::to(&server);
-    proxy.set_delay(Duration::from_millis(110));
+    let proxy = Proxy::delaying(&server, "TIME", Duration::from_millis(410));
     finds(
         &proxy.url(),
-        "--node-timeout 500ms",
+        "--node-timeout 2s",
         &["warning round_trip: a round trip takes"],
     );
 }

@@ -33,7 +33,6 @@ struct Shared {
 struct Settings {
     /// New connections go to these sockets in turn.
     targets: Vec<PathBuf>,
-    delay: Duration,
     is_blocked: bool,
     rewrite: Option<Rewrite>,
 }
@@ -79,6 +78,18 @@ impl Proxy {
         proxy
     }
 
+    /// A proxy that delays only the commands called `name`.
+    pub fn delaying(server: &Server, name: &'static str, delay: Duration) -> Self {
+        let proxy = Self::to(server);
+        let hold_back = move |command: &mut Vec<String>| {
+            if command[0] == name {
+                thread::sleep(delay);
+            }
+        };
+        proxy.change(|settings| settings.rewrite = Some(Arc::new(hold_back)));
+        proxy
+    }
+
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
@@ -89,11 +100,6 @@ impl Proxy {
         self.change(|settings| {
             settings.targets = servers.iter().map(|server| server.socket()).collect()
         });
-    }
-
-    /// Delays each command.
-    pub fn set_delay(&self, delay: Duration) {
-        self.change(|settings| settings.delay = delay);
     }
 
     /// Holds all commands back without closing anything, or lets them through again.
@@ -141,7 +147,6 @@ fn forward(client: &TcpStream, target: PathBuf, shared: &Shared) -> io::Result<(
         if let Some(rewrite) = &settings.rewrite {
             rewrite(&mut words);
         }
-        thread::sleep(settings.delay);
         if !words.is_empty() {
             server.write_all(&redis::Cmd::new().arg(words).get_packed_command())?;
         }
