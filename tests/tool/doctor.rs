@@ -803,13 +803,12 @@ fn a_server_that_replicates_whole_scripts_is_told_the_setting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sentinels_that_lack_the_primarys_password_are_found() {
-    let primary = Server::start_tcp(&["--requirepass", SECRET]);
+    let primary = Server::start_tcp(&[]);
     let sentinels = sentinels(&primary);
     let hosts = sentinels.each_ref().map(host).join(",");
     let url = format!("redis+sentinel://:{SECRET}@{hosts}/locks?sentinel_count=2");
 
     for sentinel in &sentinels {
-        run(sentinel, &format!("SENTINEL SET locks auth-pass {SECRET}"));
         let details = || sentinel.command(&["SENTINEL", "MASTER", "locks"]);
         let knows_run_id = || {
             let fields: BTreeMap<String, String> = redis::from_redis_value(details()).unwrap();
@@ -819,11 +818,17 @@ async fn sentinels_that_lack_the_primarys_password_are_found() {
     }
     assert!(!doctor(&url, "").0.contains("flag it as down"));
 
+    // Open connections need no password, so close those of the sentinels.
+    let mut commands = redis::pipe();
+    commands.cmd("CONFIG").arg(&["SET", "requirepass", SECRET]);
+    commands.cmd("AUTH").arg(SECRET);
+    commands.cmd("CONFIG").arg("REWRITE");
+    commands.cmd("CLIENT").arg(&["KILL", "TYPE", "normal"]);
+    let mut operator = redis::Client::open(primary.url()).expect("a URL");
+    commands.exec(&mut operator).expect("a password");
+
     for sentinel in &sentinels {
-        run(
-            sentinel,
-            "SENTINEL SET locks auth-pass wrong down-after-milliseconds 100",
-        );
+        run(sentinel, "SENTINEL SET locks down-after-milliseconds 100");
         until("the primary is flagged", || {
             sentinel.info("master0").contains("down")
         })

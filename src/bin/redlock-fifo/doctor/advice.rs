@@ -184,8 +184,9 @@ fn for_outage(down: &Down) -> Advice {
         Down::At { cause, .. } if **cause == Down::AnotherProcess.into() => Advice {
             check: "reach",
             text: "If sentinels flag the primary as down, give them its password with SENTINEL SET \
-                   NAME auth-pass. Otherwise wait for the failover, or check the addresses that the \
-                   servers announce (cluster-announce-ip, replica-announce-ip).",
+                   NAME auth-pass; on Redis 6, restart them afterwards. Otherwise wait for the \
+                   failover, or check the addresses that the servers announce \
+                   (cluster-announce-ip, replica-announce-ip).",
         },
         Down::At {
             role: Role::Primary,

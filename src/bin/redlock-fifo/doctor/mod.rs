@@ -227,7 +227,8 @@ fn check_primary_is_seen(sentinels: &Sentinels, report: &mut Report) {
              can stop when it restarts or fails"
         );
         let advice = "Give each sentinel the servers' password with SENTINEL SET NAME auth-pass \
-                      (and auth-user), and check that it can reach the primary.";
+                      (and auth-user); on Redis 6, restart it afterwards. Also check that it can \
+                      reach the primary.";
         report.error("sentinel", problem, advice);
     }
 }
