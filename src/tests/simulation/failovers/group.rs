@@ -257,7 +257,8 @@ impl Group {
         if new < old {
             count(FAILBACK);
         }
-        self.truth().last_failover = Some(world.now());
+        let now = world.now();
+        self.truth().last_failover = Some(now);
 
         world.network.change(|state| {
             match kind {
@@ -270,6 +271,15 @@ impl Group {
             self.truth().deployment.promote(state, shard, new);
             if is_silent {
                 state.fleet.servers[old].replication.replicas = listed_before;
+            }
+
+            // A replica may still point at the new primary, from that server's earlier term. It must
+            // sync again before it may be promoted.
+            for member in self.members(shard) {
+                if source_of(state, member) == Some(new) {
+                    state.fleet.follow(member, new);
+                    self.note_sync(member, now);
+                }
             }
         });
 
