@@ -208,10 +208,13 @@ impl Stage {
         let redlock = &self.processes[client].redlock;
         let request = redlock.lock("free", Duration::from_secs(3));
 
-        if let Err(error) = request.wait_forever().wait_timeout(within).await {
-            let what = format!("client {client}: {error}");
-            self.sim.with(|world| world.broken(promise, &[], what));
-        }
+        // A short `wait_timeout` would skip the wait after an outage, and so hide a needless one.
+        let what = match timeout(within, request.wait_forever()).await {
+            Ok(Ok(_guard)) => return,
+            Ok(Err(error)) => format!("client {client}: {error}"),
+            Err(_) => format!("client {client} still waits, and is {}", redlock.health()),
+        };
+        self.sim.with(|world| world.broken(promise, &[], what));
     }
 
     /// Ends the run, and returns its history. All `tasks` must end, and every client must be able
