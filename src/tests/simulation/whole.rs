@@ -10,6 +10,7 @@ use super::{
     history::{Call, Ms, Pair, Settings},
     world::World,
 };
+use crate::{NodeError, error::Cause};
 
 /// A node that has been healthy for this long has received all pending releases.
 const SETTLED: Ms = 5000;
@@ -242,7 +243,7 @@ impl World {
 
     /// L1: reports a "no quorum" error as wrong if a quorum of the nodes was reachable throughout
     /// the call, and past its grace.
-    pub(super) fn check_no_quorum(&mut self, number: u16) {
+    pub(super) fn check_no_quorum(&mut self, number: u16, failures: &[NodeError]) {
         let call = self.history.call(number);
         let settings = self.history.settings_of(number);
         let waited = self.now() - call.asked;
@@ -265,7 +266,13 @@ impl World {
 
         if healthy >= settings.quorum {
             let what = format!("no quorum, but {healthy} nodes could be reached all the time");
-            self.broken("no quorum", &[number], what);
+
+            // A `lock_all` that keeps losing its leases blames that, and not the connections.
+            let has_lost_lease = failures
+                .iter()
+                .any(|failure| failure.cause == Cause::NoLease);
+            let promise = if has_lost_lease { "L6" } else { "no quorum" };
+            self.broken(promise, &[number], what);
         }
     }
 }

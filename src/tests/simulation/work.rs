@@ -438,7 +438,7 @@ impl Worker {
                 {
                     "out of time".to_owned()
                 } else {
-                    self.sim.with(|world| world.check_no_quorum(call));
+                    self.sim.with(|world| world.check_no_quorum(call, failures));
                     "no quorum".to_owned()
                 }
             }
