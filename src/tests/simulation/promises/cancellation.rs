@@ -96,10 +96,10 @@ impl Tickets {
 
     fn on_out(&mut self, node: usize, why: Out, now: Ms) {
         // A retried first round gets a new ticket if its place is gone.
-        let has_expired = matches!(why, Out::Expired { vote: false, .. });
+        let was_dropped = matches!(why, Out::Expired { vote: false, .. } | Out::Unheard);
         let may_get_new_ticket = match self.first_round_ends {
-            None => has_expired || why == Out::Own,
-            Some(end) => has_expired && now <= end,
+            None => was_dropped || why == Out::Own,
+            Some(end) => was_dropped && now <= end,
         };
         if may_get_new_ticket {
             self.current.remove(&node);
