@@ -988,6 +988,25 @@ fn l9_the_releases_of_the_oldest_requests_are_repeated_and_keep_their_holds() {
     });
 }
 
+#[test]
+fn s3_a_failover_repeats_no_release_of_a_lease_that_is_left_to_expire() {
+    assert_kept(LONG_GRACE, async |stage| {
+        let leaver = stage.processes.pop().unwrap();
+        let request = leaver.redlock.lock("work", secs(30)).wait_forever();
+
+        // A ticket that leaves its turn unused releases its vote, and takes it again later.
+        let mut ticket = request.enqueue().await.unwrap();
+        pass(6000).await;
+        let _guard = ticket.acquire().await.unwrap();
+        leaver.redlock.shutdown(secs(1)).await.unwrap_err();
+
+        stage.fail_over(Failover::Planned, &[0; CLIENTS]);
+        let rival = stage.redlock(0).lock("work", secs(30));
+        assert!(rival.wait_timeout(secs(20)).await.is_err());
+        Vec::new()
+    });
+}
+
 /// The proxy has forwarded the command, so the client's entry may be gone.
 #[test]
 fn s9_a_client_whose_leave_got_a_bare_error_does_not_stay_a_member() {
