@@ -385,7 +385,6 @@ fn inject_voiding(world: &mut World, rng: &mut SeededRng, fault: &'static str) {
             let micros = rng.between(100_000, 5_000_000) as i64;
             world.fault(FORWARD, format!("node {node}"));
             world.servers[node].change(|server| server.step += micros);
-            world.note(What::ClockMoved(node));
         }
         BACK => {
             if world.servers[node].read(|server| server.step) <= -MOST_BEHIND {

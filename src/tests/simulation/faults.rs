@@ -62,11 +62,12 @@ pub(super) const VOIDING: &[Fault] = &[
             "F2",
             "F4",
             "L6",
+            "C4",
             "whole lease",
             "no quorum",
             "verdicts",
         ],
-        why: "Keys expire early, and a restarted node looks older than it is.",
+        why: "Keys expire early, a restarted node looks older than it is, and waiters avoid a node whose clock is far ahead.",
     },
     Fault {
         name: BACK,

@@ -1,10 +1,6 @@
 //! What happened in a run, in order. The validators read this and nothing else.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
-    ops::Range,
-};
+use std::{collections::BTreeMap, fmt::Write as _, ops::Range};
 
 use super::rng::call_of;
 
@@ -529,17 +525,6 @@ impl History {
         self.notes
             .iter()
             .any(|note| matches!(note.what, What::ClockMoved(_)) && note.at >= since)
-    }
-
-    /// The nodes whose clocks were stepped forward.
-    pub(super) fn stepped_nodes(&self) -> BTreeSet<usize> {
-        let mut nodes = BTreeSet::new();
-        for note in &self.notes {
-            if let What::ClockMoved(node) = note.what {
-                nodes.insert(node);
-            }
-        }
-        nodes
     }
 
     /// Builds the index. Call this when the run is over.

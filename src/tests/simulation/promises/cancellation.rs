@@ -224,11 +224,6 @@ fn judge_unused_votes(
         return None;
     }
 
-    // A waiter avoids a node whose clock has jumped far ahead, and lets its vote there expire (R8).
-    let stepped_nodes = history.stepped_nodes();
-    let mut votes = votes.clone();
-    votes.retain(|node, _| !stepped_nodes.contains(node));
-
     // A vote is known only over a healthy route, and after an outage the turn comes later (R4).
     let wait_after_outage = as_millis(RETURN_TIME) + settings.node_timeout;
     let answered_since = answered_since(history, call, wait_after_outage);

@@ -134,7 +134,12 @@ fn track_arrival(arrivals: &mut BTreeMap<usize, Ms>, note: &Note) {
 /// run, for part of a waiter ttl. A request counts as a waiter once a quorum has had it.
 pub(super) fn f2(history: &History) -> Vec<Violation> {
     // A step of its clock makes places expire on a node.
-    let stepped_nodes = history.stepped_nodes();
+    let mut stepped_nodes = BTreeSet::new();
+    for note in &history.notes {
+        if let What::ClockMoved(node) = note.what {
+            stepped_nodes.insert(node);
+        }
+    }
 
     let mut found = Vec::new();
     for (call, _) in history.numbered() {
