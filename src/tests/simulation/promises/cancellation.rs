@@ -39,7 +39,7 @@ fn lost_tickets(history: &History, call: u16) -> Vec<Violation> {
             What::Votes { node, .. } => tickets.on_vote(node),
             What::Out { node, why, .. } => tickets.on_out(node, why, note.at),
             What::Queues { node, ticket, .. } => {
-                if tickets.is_moved_back(node, ticket) {
+                if tickets.is_moved_back(node, ticket, note.at) {
                     let agreed = tickets.agreed;
                     let what =
                         format!("the ticket of call {call} went from {agreed:?} to {ticket}");
@@ -71,17 +71,24 @@ struct Tickets {
     /// Each node with each ticket that it has ever had.
     seen: BTreeSet<(usize, u64)>,
     voters: BTreeSet<usize>,
+    /// The nodes that have dropped the call's place because its client was not listening.
+    unheard: BTreeSet<usize>,
 }
 
 impl Tickets {
     /// Whether `node`, by giving the call `ticket`, puts it behind its agreed place.
-    fn is_moved_back(&self, node: usize, ticket: u64) -> bool {
+    fn is_moved_back(&self, node: usize, ticket: u64, now: Ms) -> bool {
         // A node may restart with old data.
         if self.seen.contains(&(node, ticket)) {
             return false;
         }
         // The first round may reach a node after the ticket was agreed without it.
         if !self.current.contains_key(&node) {
+            return false;
+        }
+        // It may also be repeated after a disconnect, and find the place gone.
+        let is_first_round = self.first_round_ends.is_none_or(|end| now <= end);
+        if is_first_round && self.unheard.contains(&node) {
             return false;
         }
 
@@ -96,10 +103,10 @@ impl Tickets {
 
     fn on_out(&mut self, node: usize, why: Out, now: Ms) {
         // A retried first round gets a new ticket if its place is gone.
-        let was_dropped = matches!(why, Out::Expired { vote: false, .. } | Out::Unheard);
+        let has_expired = matches!(why, Out::Expired { vote: false, .. });
         let may_get_new_ticket = match self.first_round_ends {
-            None => was_dropped || why == Out::Own,
-            Some(end) => was_dropped && now <= end,
+            None => has_expired || why == Out::Own,
+            Some(end) => has_expired && now <= end,
         };
         if may_get_new_ticket {
             self.current.remove(&node);
@@ -107,6 +114,9 @@ impl Tickets {
         }
 
         self.voters.remove(&node);
+        if why == Out::Unheard {
+            self.unheard.insert(node);
+        }
         // What a node remembers after a restart may be from before the ticket was agreed.
         if why == Out::Forgot {
             self.current.remove(&node);
