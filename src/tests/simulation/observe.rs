@@ -225,8 +225,9 @@ impl World {
         let own = self.history.call(call);
         let listed: u32 = owners.iter().map(|owner| owner.weight).sum();
 
-        // Each of the other nodes may list as many different rivals.
-        let rivals = listed.saturating_sub(own.weight()) * self.servers.len() as u32;
+        // Each node of a quorum may list as many different rivals.
+        let quorum = self.history.settings_of(call).quorum as u32;
+        let rivals = listed.saturating_sub(own.weight()) * quorum;
         if own.weight() + rivals > own.limit() {
             self.note(What::FindsRivals(call));
         }
