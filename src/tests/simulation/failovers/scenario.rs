@@ -155,7 +155,7 @@ impl Scenario {
             cold: rng.pick(&[None, None, None, Some(true)]),
             // Assumption 2 lets the clocks differ by half the grace.
             apart: rng.pick(&[0, 0, 40, 500, grace / 2]),
-            is_redis_6: rng.is(50),
+            is_redis_6: rng.peek(&[false, true]),
             delay: rng.pick(&[1, 2, 5]),
             proxy: self.draw_proxy(topology, rng),
             is_mature: rng.is(85),

@@ -64,7 +64,7 @@ pub(super) fn draw_setup(rng: &mut SeededRng) -> Setup {
         lag: 3 * tick,
         cold: rng.is(20).then_some(false),
         apart: 0,
-        is_redis_6: rng.is(50),
+        is_redis_6: rng.peek(&[false, true]),
         delay: 2,
         proxy: None,
         // The term matures in the prologue, after the clocks are set.
