@@ -6,7 +6,7 @@ use redlock_fifo::{
     testing::{MemoryDeployment, Topology},
 };
 use test_support::Attempt;
-use tokio::time::{Instant, advance, sleep};
+use tokio::time::{advance, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
 use crate::rig::{GRACE, Outcome, TTL, client, millis, nodes, secs, with_defaults};
@@ -39,15 +39,15 @@ async fn f2_nobody_gives_up_in_a_moving_queue() {
 async fn f2_a_waiter_still_gives_up_in_a_stalled_queue() {
     let redlock = with_defaults(&nodes(&[2; 3])).await;
     let _holder = redlock.lock("r", TTL).await.unwrap();
-    let asked = Instant::now();
+
     let waiters = test_support::size(120, 300);
-    for outcome in join_all((0..waiters).map(|_| redlock.lock("r", secs(1)))).await {
+    let requests = join_all((0..waiters).map(|_| redlock.lock("r", secs(1))));
+    for outcome in timeout(secs(13), requests).await.unwrap() {
         assert!(
             matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
             "{outcome:?}"
         );
     }
-    assert!(asked.elapsed() < secs(13), "{:?}", asked.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
