@@ -1,6 +1,6 @@
 //! S2: tokens rise across restarts, for any clock skew that the guarantee allows.
 
-use redlock_fifo::testing::MemoryDeployment;
+use redlock_fifo::{FifoRedlock, testing::MemoryDeployment};
 use tokio::time::{sleep, timeout};
 
 use crate::rig::{RawKeys, TTL, assert_no_residue, client, millis, secs, settle};
@@ -72,8 +72,15 @@ async fn tokens(ahead: i64, pauses: [u64; 2]) -> (u64, u64) {
     cluster.server(1).resume();
     cluster.server(0).restart();
     cluster.server(2).stop();
+    (first, token_after_stop(&redlock).await)
+}
+
+/// Locks once the client has noticed that a node has stopped. Until then, its hints follow that node's
+/// clock, and tokens would rise even without a grace.
+async fn token_after_stop(redlock: &FifoRedlock) -> u64 {
+    settle().await;
     let guard = redlock.lock("r", TTL).wait_forever().await.unwrap();
-    (first, guard.fencing_token())
+    guard.fencing_token()
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,8 +115,7 @@ async fn s2_tokens_rise_over_a_restart_in_a_new_deployment() {
         cluster.server(1).resume();
         cluster.server(0).restart();
         cluster.server(2).stop();
-        let guard = redlock.lock("r", TTL).wait_forever().await.unwrap();
-        let second = guard.fencing_token();
+        let second = token_after_stop(&redlock).await;
         assert!(second > first, "{second} after {first}, {ahead} s ahead");
     }
 }
@@ -140,8 +146,7 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
     for gone in [2, 3] {
         cluster.server(gone).stop();
     }
-    let guard = redlock.lock("r", TTL).wait_forever().await.unwrap();
-    assert!(guard.fencing_token() > first);
+    assert!(token_after_stop(&redlock).await > first);
 }
 
 /// One node's clock is beyond the range of a counter, and no two reachable clocks agree.
