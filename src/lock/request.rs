@@ -312,7 +312,7 @@ impl LockRequest {
     /// let vendor = redlock.semaphore("vendor", 3);
     /// match vendor.acquire(Duration::from_secs(10)).try_acquire().await {
     ///     Ok(permit) => permit.release().await?,
-    ///     Err(error) if error.is_busy() => println!("all three permits are in use"),
+    ///     Err(error) if error.is_busy() => println!("the vendor is busy"),
     ///     Err(error) => return Err(error),
     /// }
     /// # Ok(())

@@ -299,7 +299,7 @@ impl Request {
     /// leave no room for it (R11).
     ///
     /// Refusals alone are not enough. Simultaneous tries can split the votes, and if each gave up
-    /// then, nobody would get a free lock.
+    /// then, nobody would get a free lock. Tries for permits can still all fail (L3).
     fn is_blocked(&self, cx: Cx<'_>) -> bool {
         // While locks are paused, the votes in the way may never count, and their requests may give
         // up. Replies from that time do not show that the lock is taken (L1).
