@@ -20,6 +20,7 @@ use crate::{
     proto::timing::as_millis,
     tests::simulation::{
         count::count,
+        history::Ms,
         run::{self, Process},
         world::{Sim, World},
     },
@@ -31,6 +32,9 @@ const TICKS: u64 = 8;
 const TTL: Duration = Duration::from_secs(10);
 const MIN_HOLD: Duration = Duration::from_secs(120);
 const SERVER_WAIT: Duration = Duration::from_secs(60);
+
+/// How long a try may take: twice the default `node_timeout`.
+const TRY_LIMIT: Ms = 1000;
 
 /// The host that starts a process for each tick.
 const CRON: usize = CLIENTS - 1;
@@ -73,7 +77,8 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
             .pick(&[Guard::Lock, Guard::Permit, Guard::SeveralNames]);
         let tick = Tick { number, guarded_by };
         let attempts = hosts.map(|host| start_attempt(stage, host, tick));
-        judges.push(tokio::spawn(judge(stage.sim.clone(), tick, attempts)));
+        let verdict = judge(stage.sim.clone(), tick, attempts, stage.setup.nodes);
+        judges.push(tokio::spawn(verdict));
 
         if number == failover_tick {
             fail_over_to_a_lagging_replica(stage).await;
@@ -195,9 +200,9 @@ impl Tick {
 }
 
 /// Reports a tick that ran twice, or that did not run although no host got an error.
-async fn judge(sim: Sim, tick: Tick, attempts: [Attempt; CLIENTS]) {
-    let ends = join_all(attempts).await;
-    let outcomes: Vec<_> = ends.into_iter().map(Result::unwrap).collect();
+async fn judge(sim: Sim, tick: Tick, attempts: [Attempt; CLIENTS], nodes: usize) {
+    let ends = attempts.map(|attempt| async { (attempt.await.unwrap(), sim.now()) });
+    let (outcomes, end_times): (Vec<_>, Vec<_>) = join_all(ends).await.into_iter().unzip();
 
     let runs = outcomes
         .iter()
@@ -208,9 +213,14 @@ async fn judge(sim: Sim, tick: Tick, attempts: [Attempt; CLIENTS]) {
         return;
     }
 
-    // Simultaneous tries for several names can all fail (L3).
-    let may_be_missed =
-        outcomes.iter().any(Result::is_err) || tick.guarded_by == Guard::SeveralNames;
+    // Simultaneous tries of some kinds can all fail (L3).
+    let are_simultaneous = end_times.iter().all(|end| sim.now() - end <= TRY_LIMIT);
+    let may_all_fail = match tick.guarded_by {
+        Guard::Lock => false,
+        Guard::Permit => nodes > 1 && are_simultaneous,
+        Guard::SeveralNames => true,
+    };
+    let may_be_missed = may_all_fail || outcomes.iter().any(Result::is_err);
     if runs == 0 && may_be_missed {
         return;
     }
