@@ -369,8 +369,8 @@ pub(super) enum What {
     Away(u16),
     /// It is connected again.
     Back(u16),
-    /// The call has begun to count votes.
-    Counts(u16),
+    /// The call has got a vote, and had none before.
+    HasVotes(u16),
 
     // ---- The world's side
     /// A fault, and what it strikes.
@@ -430,7 +430,7 @@ impl What {
             | Self::Over(call)
             | Self::Away(call)
             | Self::Back(call)
-            | Self::Counts(call)
+            | Self::HasVotes(call)
             | Self::FindsRivals(call)
             | Self::Votes { call, .. }
             | Self::Queues { call, .. }

@@ -17,6 +17,7 @@ use crate::{
     proto::{
         id::{HolderId, Kind},
         quorum::NodeIndex,
+        request::Request,
         resource::Resource,
     },
     testing::server::{Fleet, ServerId},
@@ -40,11 +41,21 @@ struct WeakProcess {
     life: Life,
 }
 
-/// A vote that a request counts.
-struct Vote {
+/// One node's vote for a request.
+pub(super) struct Vote {
     resource: Arc<Resource>,
     id: HolderId,
     node: NodeIndex,
+}
+
+impl Vote {
+    pub(super) fn new(request: &Request, node: NodeIndex) -> Self {
+        Self {
+            resource: request.resource().clone(),
+            id: request.id().clone(),
+            node,
+        }
+    }
 }
 
 impl Clients {
@@ -103,11 +114,7 @@ fn valid_votes(client: &Client) -> Vec<Vote> {
         table.visit(|request, cx| {
             for node in cx.nodes.indices() {
                 if request.counts(node, cx.now) {
-                    votes.push(Vote {
-                        resource: request.resource().clone(),
-                        id: request.id().clone(),
-                        node,
-                    });
+                    votes.push(Vote::new(request, node));
                 }
             }
         });
@@ -149,7 +156,12 @@ fn check_vote(vote: &Vote, rival: &Client, fleet: &mut Fleet) -> Option<String> 
 
 /// Whether a server has a vote, in keys that begin with `key_tag`. Returns `None` if the server
 /// refuses to tell, as a member of a cluster does when it no longer has the hash slot.
-fn has_vote(fleet: &mut Fleet, server: ServerId, key_tag: &str, vote: &Vote) -> Option<bool> {
+pub(super) fn has_vote(
+    fleet: &mut Fleet,
+    server: ServerId,
+    key_tag: &str,
+    vote: &Vote,
+) -> Option<bool> {
     let [lock, _queue, waiters, _counter] = vote.resource.keys();
     let id: &str = vote.id.text();
 

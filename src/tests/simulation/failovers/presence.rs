@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    invariant::{Clients, server_with_run_id},
+    invariant::{Clients, Vote, has_vote, server_with_run_id},
     stage::pass,
 };
 use crate::{
@@ -48,13 +48,13 @@ pub(super) fn exception(history: &History, overtaking: Overtaking) -> Option<&'s
         .of(overtaking.later)
         .filter(|note| note.at <= overtaking.at);
     let last_votes = later_notes
-        .filter(|note| matches!(note.what, What::Counts(_)))
+        .filter(|note| matches!(note.what, What::HasVotes(_)))
         .last();
     let since = last_votes.map_or(overtaking.at, |note| note.at) - 2 * INTERVAL;
 
     let has_had_turn = history
         .of(overtaking.first)
-        .any(|note| note.at <= overtaking.at && matches!(note.what, What::Counts(_)));
+        .any(|note| note.at <= overtaking.at && matches!(note.what, What::HasVotes(_)));
 
     if was_away(since) {
         Some(DISCONNECTED)
@@ -76,7 +76,7 @@ struct Presence {
     servers: BTreeMap<NodeIndex, Option<u64>>,
     /// While the call is away, when it counts as back.
     back_at: Option<Ms>,
-    counts_votes: bool,
+    has_votes: bool,
 }
 
 /// Samples the requests of all clients, for ever.
@@ -108,13 +108,17 @@ impl Presence {
         table: &Table,
         cx: Cx<'_>,
     ) {
+        // A call that is away may hear of its votes long after it has got them.
+        let is_away = self.back_at.is_some();
+        let has_votes = request.counts_until(cx.now).is_some()
+            || (is_away && has_vote_on_a_server(world, request, table));
+
         // The requests of a `lock_all` share one number, so only its first votes are noted.
         let is_in_lock_all = world.history.call(call).is_in_lock_all;
-        let counts_votes = request.counts_until(cx.now).is_some();
-        if counts_votes && !self.counts_votes {
-            world.note(What::Counts(call));
+        if has_votes && !self.has_votes {
+            world.note(What::HasVotes(call));
         }
-        self.counts_votes = counts_votes || (self.counts_votes && is_in_lock_all);
+        self.has_votes = has_votes || (self.has_votes && is_in_lock_all);
 
         if !request.waits() || is_in_lock_all {
             return;
@@ -178,6 +182,18 @@ impl Presence {
             }
         }
     }
+}
+
+/// Whether one of the servers that a client uses has voted for its `request`.
+fn has_vote_on_a_server(world: &World, request: &Request, table: &Table) -> bool {
+    let fleet = &mut world.network.state().fleet;
+    let mut has_voted = |node: NodeIndex| {
+        let (run_id, key_tag) = table.nodes[node].trusted()?;
+        let server = server_with_run_id(fleet, &run_id)?;
+        has_vote(fleet, server, &key_tag, &Vote::new(request, node))
+    };
+
+    (0..table.nodes.len()).any(|node| has_voted(node) == Some(true))
 }
 
 /// The session over which `host` reaches `node`, if that server is confirmed and answers in time.
