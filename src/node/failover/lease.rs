@@ -8,9 +8,12 @@
 //! A *member* is a client that has an entry in the primary's list of clients, and *refreshes* it
 //! regularly. After a failover, the new primary waits for the members in that list.
 
-use std::time::Duration;
+use std::{
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
 
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use super::{
     kind::Kind,
@@ -19,7 +22,7 @@ use super::{
 use crate::{
     error::{Cause, Down},
     proto::time::Time,
-    runtime::Clock,
+    runtime::{Clock, lock},
 };
 
 /// What a primary lease rests on.
@@ -88,7 +91,9 @@ impl Confirmation {
 #[derive(Debug)]
 pub(super) struct PrimaryLease {
     clock: Clock,
-    state: watch::Sender<Confirmation>,
+    state: Mutex<Confirmation>,
+    /// Wakes its waiters in order. A `watch` channel wakes them at random, so no run would replay.
+    changed: Notify,
 }
 
 impl PrimaryLease {
@@ -96,40 +101,45 @@ impl PrimaryLease {
     pub(super) fn new(clock: Clock) -> Self {
         Self {
             clock,
-            state: watch::Sender::default(),
+            state: Mutex::default(),
+            changed: Notify::new(),
         }
     }
 
     /// Starts the primary lease of a server that a look-up begun at `asked_at` has found.
     pub(super) fn start(&self, kind: Kind, duration: Duration, asked_at: Time) {
-        self.state.send_replace(Confirmation {
+        *lock(&self.state) = Confirmation {
             kind: Some(kind),
             duration,
             confirmed_at: asked_at,
             used_at: self.clock.now(),
             ..Confirmation::default()
-        });
+        };
+        self.changed.notify_waiters();
     }
 
-    pub(super) fn get(&self) -> watch::Ref<'_, Confirmation> {
-        self.state.borrow()
+    pub(super) fn get(&self) -> MutexGuard<'_, Confirmation> {
+        lock(&self.state)
     }
 
     /// Notes that the client is not idle, so that look-ups keep the primary lease fresh.
     pub(super) fn note_use(&self) {
         let now = self.clock.now();
 
+        let mut state = lock(&self.state);
+        let was_idle = state.is_idle(now);
+        state.used_at = now;
+        drop(state);
+
         // The background task has to plan anew only if the client was idle.
-        self.state.send_if_modified(|state| {
-            let was_idle = state.is_idle(now);
-            state.used_at = now;
-            was_idle
-        });
+        if was_idle {
+            self.changed.notify_waiters();
+        }
     }
 
     /// Notes that a look-up begun at `began_at` has reached the server.
     pub(super) fn confirm(&self, began_at: Time) {
-        self.state.send_modify(|state| {
+        self.update(|state| {
             if began_at > state.confirmed_at {
                 state.confirmed_at = began_at;
                 state.look_up_failure = None;
@@ -139,43 +149,47 @@ impl PrimaryLease {
 
     /// Notes that a refresh of the term record, sent at `sent_at`, has found the client's entry.
     pub(super) fn refresh(&self, sent_at: Time) {
-        self.state.send_modify(|state| state.refreshed_at = sent_at);
+        self.update(|state| state.refreshed_at = sent_at);
     }
 
     /// Notes whether a refresh has failed, and why. This wakes nobody, since it covers no reply.
     pub(super) fn set_refresh_failure(&self, failure: Option<Cause>) {
-        self.state.send_if_modified(|state| {
-            state.refresh_failure = failure;
-            false
-        });
+        lock(&self.state).refresh_failure = failure;
     }
 
     /// Notes why a look-up has failed.
     pub(super) fn fail(&self, error: Cause) {
-        self.state
-            .send_modify(|state| state.look_up_failure = Some(error));
+        self.update(|state| state.look_up_failure = Some(error));
+    }
+
+    /// Changes the state, and wakes all waiters.
+    fn update(&self, change: impl FnOnce(&mut Confirmation)) {
+        change(&mut lock(&self.state));
+        self.changed.notify_waiters();
     }
 
     /// Waits until `is_met`.
     pub(super) async fn until(&self, is_met: impl Fn(&Confirmation) -> bool) {
-        let mut changes = self.state.subscribe();
-        while !is_met(&self.get()) {
-            // This cannot fail, since `self` has the sender.
-            let _ = changes.changed().await;
+        loop {
+            // This future hears of every change after its creation, so it must precede the check.
+            let changed = self.changed.notified();
+            if is_met(&self.get()) {
+                return;
+            }
+            changed.await;
         }
     }
 
     /// Sleeps until the time that `due` gives. That time is computed again whenever the state
     /// changes, for example when an idle client makes a call and needs a look-up sooner.
     pub(super) async fn sleep(&self, due: impl Fn(&Confirmation, Time) -> Time) {
-        let mut changes = self.state.subscribe();
         loop {
-            changes.mark_unchanged();
+            let changed = self.changed.notified();
             let until = due(&self.get(), self.clock.now());
             tokio::select! {
                 biased;
                 () = self.clock.sleep_until(until) => return,
-                _ = changes.changed() => {}
+                () = changed => {}
             }
         }
     }

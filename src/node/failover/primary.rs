@@ -19,7 +19,7 @@ use std::{
 use futures::{FutureExt, future::join};
 use redis::Value;
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, broadcast},
     time::{sleep, timeout},
 };
 
@@ -68,9 +68,11 @@ pub(in crate::node) struct Primary {
     pub(in crate::node) wants_replication: Notify,
     /// Prompts a member's next refresh.
     pub(super) wants_refresh: Notify,
-    /// Sent after each refresh: a successor would have all writes that were confirmed before this
-    /// time. It has receivers while a write waits for the replicas.
-    replicated_until: watch::Sender<Time>,
+    /// A successor would have all writes that were confirmed before this time.
+    replicated_until: Mutex<Time>,
+    /// Sent after each refresh. It has receivers while a write waits for the replicas, and wakes
+    /// them in order, unlike a `watch` channel.
+    refreshed: broadcast::Sender<()>,
 
     /// When the last heartbeat began that found a server without terms unchanged.
     checked_at: Mutex<Time>,
@@ -147,7 +149,8 @@ impl Primary {
             has_released: AtomicBool::new(false),
             wants_replication: Notify::new(),
             wants_refresh: Notify::new(),
-            replicated_until: watch::Sender::new(Time::ORIGIN),
+            replicated_until: Mutex::new(Time::ORIGIN),
+            refreshed: broadcast::Sender::new(1),
             checked_at: Mutex::new(began_at),
         })
     }
@@ -281,12 +284,14 @@ impl Primary {
         let limit = began_at.plus(SILENT_REPLICA + self.server.timing.unsettled + LOOK_UP_AGE);
         let wait = ReplicationWait { began_at, limit };
 
-        let mut updates = self.replicated_until.subscribe();
+        let mut refreshes = self.refreshed.subscribe();
         while self.session.liveness.end().is_none() {
             self.wants_refresh.notify_one();
-            let has_refreshed = timeout(LOOK_UP_GAP, updates.changed()).await.is_ok();
+            let has_refreshed = timeout(LOOK_UP_GAP, refreshes.recv()).await.is_ok();
+            // Only a later refresh may count in the next turn.
+            refreshes = refreshes.resubscribe();
 
-            let replicated_until = *updates.borrow();
+            let replicated_until = *lock(&self.replicated_until);
             match wait.next_step(replicated_until, has_refreshed, self.clock.now()) {
                 NextStep::Proceed => return true,
                 NextStep::Fail => return false,
@@ -298,12 +303,14 @@ impl Primary {
 
     /// Whether any caller is in [`replicate`](Self::replicate).
     pub(super) fn awaits_replicas(&self) -> bool {
-        self.replicated_until.receiver_count() > 0
+        self.refreshed.receiver_count() > 0
     }
 
     /// Tells those callers what a refresh has found.
     pub(super) fn set_replicated_until(&self, time: Time) {
-        self.replicated_until.send_replace(time);
+        *lock(&self.replicated_until) = time;
+        // This fails only if nobody waits.
+        let _ = self.refreshed.send(());
     }
 
     /// Sends a heartbeat. For a lone server, this also checks that it has got no replica and has
