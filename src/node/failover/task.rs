@@ -300,6 +300,7 @@ impl Task<'_> {
 
     /// Waits until the refresh after the one begun at `last_began_at` is due. The wait ends early
     /// if the client has news for the record: a look-up, a check-in, or its wish to leave.
+    #[allow(clippy::disallowed_methods)] // Only the supervisor waits on `final_counter`.
     async fn next_refresh(
         &self,
         member: &Member,
