@@ -288,6 +288,9 @@ impl LockRequest {
     /// two `node_timeout`s and a round trip. On a client that is still making its first connections,
     /// the attempt waits for them, for at most `connect_timeout`.
     ///
+    /// With several nodes, simultaneous tries for permits can all fail, although a permit is free
+    /// ([L3](crate::docs::guarantees#progress)).
+    ///
     /// # Cancel safety
     ///
     /// Dropping this future leaves nothing behind.
