@@ -209,7 +209,7 @@ impl Node {
     /// Leaves the primary's term for good, so that a failover does not wait for this client. If one
     /// is under way, this follows it first, and checks in with the node's `max_counter`. The client
     /// must never count this node's votes again. Does nothing on a lone server.
-    #[allow(clippy::disallowed_methods)] // Only the driver waits on this channel.
+    #[allow(clippy::disallowed_methods)] // Only the driver waits on `is_member`.
     pub(crate) async fn leave(&self, max_counter: u64) {
         self.final_counter.send_replace(Some(max_counter));
 

@@ -288,7 +288,7 @@ impl Primary {
         while self.session.liveness.end().is_none() {
             self.wants_refresh.notify_one();
             let has_refreshed = timeout(LOOK_UP_GAP, refreshes.recv()).await.is_ok();
-            // Only a later refresh may count in the next turn.
+            // A receiver that has lagged still holds a message, which would pass for a new refresh.
             refreshes = refreshes.resubscribe();
 
             let replicated_until = *lock(&self.replicated_until);
