@@ -369,13 +369,13 @@ pub(super) enum What {
     Away(u16),
     /// It is connected again.
     Back(u16),
-    /// The call has got a vote, and had none before.
+    /// The call has a vote, and had none at the previous sample.
     HasVotes(u16),
 
     // ---- The world's side
     /// A fault, and what it strikes.
     Fault(&'static str, String),
-    /// A node's clock was stepped forward.
+    /// `step_clock` has stepped a node's clock forward. The fault `FORWARD` is not noted here.
     ClockMoved(usize),
     /// The scenario of this name begins.
     Plays(String),
@@ -520,7 +520,7 @@ impl History {
         around.map_or(started, |pair| pair[1].start)
     }
 
-    /// Whether the clock of any node was stepped forward at `since` or later.
+    /// Whether `step_clock` has moved the clock of any node at `since` or later.
     pub(super) fn has_clock_moved(&self, since: Ms) -> bool {
         self.notes
             .iter()

@@ -33,7 +33,7 @@ const TTL: Duration = Duration::from_secs(10);
 const MIN_HOLD: Duration = Duration::from_secs(120);
 const SERVER_WAIT: Duration = Duration::from_secs(60);
 
-/// How long a try may take: twice the default `node_timeout`.
+/// Tries count as simultaneous if they end within this time, twice the default `node_timeout`.
 const TRY_LIMIT: Ms = 1000;
 
 /// The host that starts a process for each tick.

@@ -86,7 +86,7 @@ impl Tickets {
         if !self.current.contains_key(&node) {
             return false;
         }
-        // It may also be repeated after a disconnect, and find the place gone.
+        // The first round may be repeated after a disconnect, and find the place gone.
         let is_first_round = self.first_round_ends.is_none_or(|end| now <= end);
         if is_first_round && self.unheard.contains(&node) {
             return false;
