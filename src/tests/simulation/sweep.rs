@@ -25,7 +25,7 @@ use crate::proto::id::digest;
 const STUCK: Duration = Duration::from_secs(240);
 
 /// How many seeds CI runs. Every expected case must occur in a sweep of this size or more.
-const ENOUGH_SEEDS: u64 = 300;
+const ENOUGH_SEEDS: u64 = 400;
 
 /// How many failed seeds are reported in full, unless `TOLD` is set.
 const TOLD: usize = 3;
