@@ -10,7 +10,7 @@ use crate::{
     proto::timing::{RETURN_TIME, as_millis},
     tests::simulation::{
         count::{excused, judged},
-        history::{Call, History, Ms, Out, Violation, What},
+        history::{Call, History, Ms, Note, Out, Violation, What},
     },
 };
 
@@ -176,41 +176,54 @@ fn hoarded_grants(history: &History, call: u16) -> Vec<Violation> {
     // By node: since when the client can count its vote.
     let mut votes: BTreeMap<usize, Ms> = BTreeMap::new();
     let mut unpolled_since = None;
-    for note in history.of(call) {
+    for (at, note) in in_order_of_effect(history, call) {
         let votes_before = votes.clone();
         let was_unpolled_since = unpolled_since;
-        let mut until = note.at;
 
         match note.what {
             What::Granted(..) | What::Works(_) => break,
-            What::Unpolled(_) | What::Forgotten(_) => {
-                unpolled_since = unpolled_since.or(Some(note.at))
-            }
+            What::Unpolled(_) | What::Forgotten(_) => unpolled_since = unpolled_since.or(Some(at)),
             What::Polled(_) | What::GaveUp(_) | What::Failed(..) => unpolled_since = None,
             What::Votes { node, up_since, .. } => {
                 // The client counts the vote only once the node is past its grace.
                 let grace_start = history.grace_start(call, node, up_since);
-                let counts_from = note.at.max(settings.counts_from(grace_start));
+                let counts_from = at.max(settings.counts_from(grace_start));
                 votes.entry(node).or_insert(counts_from);
             }
             What::Queues { node, .. } | What::Out { node, .. } => {
                 votes.remove(&node);
-                until = note.took_effect_at();
             }
             _ => {}
         }
 
         let has_ended = unpolled_since.is_none() || votes.len() < votes_before.len();
         if has_ended && let Some(since) = was_unpolled_since {
-            found.extend(judge_unused_votes(
-                history,
-                call,
-                &votes_before,
-                since..until,
-            ));
+            found.extend(judge_unused_votes(history, call, &votes_before, since..at));
         }
     }
     found
+}
+
+/// The notes on `call` with the times at which they took effect, earliest first. A vote may expire
+/// before a poll, and be noted only after it.
+fn in_order_of_effect(history: &History, call: u16) -> Vec<(Ms, &Note)> {
+    let mut notes = Vec::new();
+    let mut voted_at = BTreeMap::new();
+    for note in history.of(call) {
+        let mut at = note.took_effect_at();
+        match note.what {
+            What::Votes { node, .. } => {
+                voted_at.insert(node, at);
+            }
+            // After a step of the node's clock, a vote may seem to have expired before it was given.
+            What::Out { node, .. } => at = at.max(voted_at.remove(&node).unwrap_or(0)),
+            _ => {}
+        }
+        notes.push((at, note));
+    }
+
+    notes.sort_by_key(|(at, _)| *at);
+    notes
 }
 
 /// Reports `call` if a quorum of its `votes` lasted for too much of the time `unpolled`.
