@@ -126,6 +126,11 @@ pub(super) async fn run(
     sleep(stage.past_grace()).await;
 
     for turn in 0..3 {
+        // The clocks drift apart during a scenario that takes minutes, beyond assumption 2.
+        if stage.sim.with(has_far_clock) {
+            return;
+        }
+
         // The draw is made in either case, so that the scenario gets the same numbers.
         let drawn = rng.pick_weighted(SCENARIOS);
         let name = selected.unwrap_or(drawn);
@@ -145,6 +150,21 @@ pub(super) async fn run(
         stage.sim.with(chaos::heal);
         sleep(stage.past_grace()).await;
     }
+}
+
+/// Whether a node's clock is so far ahead of a quorum's that waiters avoid it, or soon will (R8).
+fn has_far_clock(world: &mut World) -> bool {
+    const MARGIN: Ms = 1000;
+
+    let now = world.now();
+    let readings = world.servers.iter().map(|server| server.millis(now));
+    let mut clocks: Vec<Ms> = readings.collect();
+    clocks.sort_unstable();
+
+    let settings = &world.history.settings;
+    let lead = clocks[clocks.len() - 1] - clocks[settings.quorum - 1];
+    let longest_lead = (settings.grace - 1000).max(5000);
+    lead + MARGIN > longest_lead
 }
 
 struct Scenario<'a> {
