@@ -19,7 +19,7 @@ use crate::{
     node::timing::SILENT_REPLICA,
     proto::timing::as_millis,
     tests::simulation::{
-        count::count,
+        count::{count, excused},
         history::Ms,
         run::{self, Process},
         world::{Sim, World},
@@ -33,14 +33,19 @@ const TTL: Duration = Duration::from_secs(10);
 const MIN_HOLD: Duration = Duration::from_secs(120);
 const SERVER_WAIT: Duration = Duration::from_secs(60);
 
-/// Tries count as simultaneous if they end within this time, twice the default `node_timeout`.
+/// Tries count as simultaneous if they overlap, and end within this time of each other. That is twice
+/// the default `node_timeout`.
 const TRY_LIMIT: Ms = 1000;
 
 /// The host that starts a process for each tick.
 const CRON: usize = CLIENTS - 1;
 
-/// One host's attempt at a tick. Its outcome says whether the host has run the job.
-type Attempt = JoinHandle<Result<bool, Error>>;
+/// One host's attempt at a tick.
+struct Attempt {
+    begins_at: Ms,
+    /// Its outcome says whether the host has run the job.
+    task: JoinHandle<Result<bool, Error>>,
+}
 
 /// One run of the job.
 #[derive(Clone, Copy)]
@@ -134,21 +139,24 @@ fn disturb_one_client(world: &mut World) {
 fn start_attempt(stage: &mut Stage, host: usize, tick: Tick) -> Attempt {
     let clock_behind = stage.rng.pick(&[0, 0, 40, 5000]);
     let exits_abruptly = stage.rng.is(50);
+    let begins_at = stage.sim.now() + clock_behind;
 
     if host == CRON {
         let sim = stage.sim.clone();
         let builder = stage.builder();
-        return tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             pass(clock_behind).await;
             attempt_in_new_process(&sim, builder, tick, exits_abruptly).await
         });
+        return Attempt { begins_at, task };
     }
 
     let service = stage.processes[host].redlock.clone();
-    tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         pass(clock_behind).await;
         has_won(tick.try_acquire(&service).await)
-    })
+    });
+    Attempt { begins_at, task }
 }
 
 /// Starts a process that tries the job once. If it `exits_abruptly`, it dies as soon as it has the
@@ -201,7 +209,8 @@ impl Tick {
 
 /// Reports a tick that ran twice, or that did not run although no host got an error.
 async fn judge(sim: Sim, tick: Tick, attempts: [Attempt; CLIENTS], nodes: usize) {
-    let ends = attempts.map(|attempt| async { (attempt.await.unwrap(), sim.now()) });
+    let last_start = attempts.iter().map(|attempt| attempt.begins_at).max();
+    let ends = attempts.map(|Attempt { task, .. }| async { (task.await.unwrap(), sim.now()) });
     let (outcomes, end_times): (Vec<_>, Vec<_>) = join_all(ends).await.into_iter().unzip();
 
     let runs = outcomes
@@ -214,14 +223,18 @@ async fn judge(sim: Sim, tick: Tick, attempts: [Attempt; CLIENTS], nodes: usize)
     }
 
     // Simultaneous tries of some kinds can all fail (L3).
-    let are_simultaneous = end_times.iter().all(|end| sim.now() - end <= TRY_LIMIT);
+    let overlap_from = last_start.unwrap().max(sim.now() - TRY_LIMIT);
+    let are_simultaneous = end_times.iter().all(|end| *end >= overlap_from);
     let may_all_fail = match tick.guarded_by {
         Guard::Lock => false,
         Guard::Permit => nodes > 1 && are_simultaneous,
         Guard::SeveralNames => true,
     };
-    let may_be_missed = may_all_fail || outcomes.iter().any(Result::is_err);
-    if runs == 0 && may_be_missed {
+    if runs == 0 && outcomes.iter().any(Result::is_err) {
+        return;
+    }
+    if runs == 0 && may_all_fail {
+        excused("S10", "simultaneous tries");
         return;
     }
 
