@@ -95,8 +95,10 @@ pub(super) fn run(seed: u64) -> Outcome {
 pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) -> History {
     rng::seed_uuids(seed);
     life::follow_spawns();
-    // An earlier run on this thread may have panicked, and left its counts.
+    // An earlier run on this thread may have panicked, and left its state.
     count::take();
+    rng::CALL.set(NOBODY);
+    life::AFTER_STEP.take();
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
