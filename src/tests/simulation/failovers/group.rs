@@ -19,7 +19,7 @@ use crate::{
     testing::{
         Topology,
         deployment::{Deployment, ENDPOINT},
-        network::NetworkState,
+        network::{NetworkState, Socket},
         server::{Condition, SERVICE, ServerId, ServerMode, Shard, host_name},
         store::Store,
     },
@@ -408,6 +408,10 @@ impl Group {
             }
             for old in old_servers.unwrap_or_default() {
                 for connection in routes::connections(state, host, old) {
+                    // Moving it could give two holders; see "Behind a proxy" in "Deploying".
+                    if may_be_loading_scripts(connection) {
+                        continue;
+                    }
                     count(PROXY_SWITCHES);
                     connection.server = news.primary;
                 }
@@ -811,4 +815,13 @@ fn source_of(state: &NetworkState, server: ServerId) -> Option<ServerId> {
 
 fn is_down(state: &NetworkState, server: ServerId) -> bool {
     state.fleet.servers[server].condition == Condition::Stopped
+}
+
+/// Whether a `SCRIPT LOAD` is under way on a connection, or the run id that the next one will name.
+fn may_be_loading_scripts(connection: &Socket) -> bool {
+    let mut commands = connection.commands.iter().flat_map(|(_, command)| command);
+    let mut replies = connection.replies.iter().flat_map(|(_, reply)| reply);
+
+    commands.any(|(_sent, words)| words[0] == "SCRIPT")
+        || replies.any(|reply| String::from_utf8_lossy(reply).contains("run_id:"))
 }
