@@ -14,7 +14,7 @@ use super::{
     setup::{Proxy, Setup, longest_full_pause, longest_takeover_delay},
 };
 use crate::{
-    node::hash_slot,
+    node::{codec::Script, hash_slot},
     proto::resource::TERM,
     testing::{
         Topology,
@@ -817,11 +817,15 @@ fn is_down(state: &NetworkState, server: ServerId) -> bool {
     state.fleet.servers[server].condition == Condition::Stopped
 }
 
-/// Whether a `SCRIPT LOAD` is under way on a connection, or the run id that the next one will name.
+/// Whether a `SCRIPT LOAD` is under way on a connection, or a reply upon which the client sends one.
 fn may_be_loading_scripts(connection: &Socket) -> bool {
+    // A reload follows the run id. A handshake goes on after the hashes of its preloaded scripts.
+    let signs = [&["run_id:"], &Script::ALL.map(Script::hash)[..]].concat();
+    let precedes_load = |reply: &str| signs.iter().any(|sign| reply.contains(sign));
+
     let mut commands = connection.commands.iter().flat_map(|(_, command)| command);
     let mut replies = connection.replies.iter().flat_map(|(_, reply)| reply);
 
     commands.any(|(_sent, words)| words[0] == "SCRIPT")
-        || replies.any(|reply| String::from_utf8_lossy(reply).contains("run_id:"))
+        || replies.any(|reply| precedes_load(&String::from_utf8_lossy(reply)))
 }
