@@ -20,7 +20,7 @@ use tokio::{
 
 use super::{
     chaos,
-    count::judged,
+    count::{count, judged},
     history::{Call, Kind, Ms, Settings, What},
     life::{self, Life, Part},
     rng::SeededRng,
@@ -128,6 +128,7 @@ pub(super) async fn run(
     for turn in 0..3 {
         // The clocks drift apart during a scenario that takes minutes, beyond assumption 2.
         if stage.sim.with(has_far_clock) {
+            count("scenario skipped: a clock has drifted far ahead");
             return;
         }
 
