@@ -30,7 +30,11 @@ use super::{
     work::on_behalf_of,
     world::World,
 };
-use crate::{LockGuard, LockRequest, Ticket, testing::network::Link};
+use crate::{
+    LockGuard, LockRequest, Ticket,
+    proto::timing::{Timing, as_millis},
+    testing::network::Link,
+};
 
 /// No scenario waits for longer than this.
 const NEVER: Duration = Duration::from_secs(60);
@@ -164,8 +168,12 @@ fn has_far_clock(world: &mut World) -> bool {
 
     let settings = &world.history.settings;
     let lead = clocks[clocks.len() - 1] - clocks[settings.quorum - 1];
-    let longest_lead = (settings.grace - 1000).max(5000);
-    lead + MARGIN > longest_lead
+
+    let timing = Timing {
+        restart_grace: Duration::from_millis(settings.grace),
+        ..Timing::default()
+    };
+    lead + MARGIN > as_millis(timing.longest_clock_lead())
 }
 
 struct Scenario<'a> {
