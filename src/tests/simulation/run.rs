@@ -149,8 +149,8 @@ async fn play(plan: Plan, mut rng: SeededRng) -> History {
 
     // The second act. The scenarios need a minority to spare, and waiters that use all nodes. A
     // waiter avoids a node whose clock is far ahead (R8).
-    let has_far_clock = sim.with(|world| world.history.has_clock_moved(0));
-    if plan.voiding.is_none() && plan.lists == Lists::Same && can_spare_node && !has_far_clock {
+    let has_clock_moved = sim.with(|world| world.history.has_clock_moved(0));
+    if plan.voiding.is_none() && plan.lists == Lists::Same && can_spare_node && !has_clock_moved {
         scenarios::run(&stage, plan.scenario, &mut rng, &mut processes).await;
     }
 
