@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`url`] | Parses a node's URL. |
 //! | [`info`], [`codec`] | Parse `INFO`; encode script calls, and parse their replies. |
+//! | [`resolver`] | Resolves host names, on threads of its own. |
 //! | [`socket`], `tls` | Open a byte stream to a server. |
 //! | [`transport`] | Opens a connection, and sends commands. |
 //! | [`discovery`] | Finds the primary, through sentinels or in a cluster. |
@@ -31,6 +32,7 @@ mod liveness;
 mod log;
 #[cfg(feature = "cli")]
 pub(crate) mod probe;
+mod resolver;
 mod session;
 mod socket;
 pub(crate) mod supervisor;

@@ -6,12 +6,12 @@ use futures::future::select_ok;
 use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, lookup_host},
+    net::TcpStream,
 };
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use super::timing::USER_TIMEOUT;
-use super::{context::Context, url::Address};
+use super::{context::Context, resolver, url::Address};
 
 /// A socket, with or without TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -33,7 +33,7 @@ pub(super) async fn resolve(address: &Address, context: &Context) -> io::Result<
         return transport.resolve(host).await;
     }
 
-    Ok(lookup_host((host, port)).await?.collect())
+    resolver::resolve(host, port).await
 }
 
 /// Opens the Unix socket at `address`, or else a socket to the first of the `resolved` addresses

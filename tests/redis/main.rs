@@ -8,6 +8,7 @@ mod cluster;
 mod counts;
 mod health;
 mod io_threads;
+mod isolation;
 mod keys;
 mod peers;
 mod refusals;
@@ -16,4 +17,6 @@ mod runtimes;
 mod sentinel;
 mod setups;
 mod supplied;
+#[cfg(target_os = "linux")]
+mod threads;
 mod tls;
