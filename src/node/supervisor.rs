@@ -9,8 +9,15 @@
 //! failover could overlook it. After a failover, each member restores its locks on the new primary
 //! and then *checks in*. Locks resume early once all members have done so.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    panic::{AssertUnwindSafe, resume_unwind},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
+use futures::FutureExt;
 use redis::Value;
 use tokio::{
     sync::watch,
@@ -96,7 +103,7 @@ impl Node {
             attempt: started,
             sessions: 0,
         };
-        let task = spawn(supervisor.run());
+        let task = spawn(supervisor.run_and_log_panic());
 
         Self {
             name,
@@ -306,6 +313,15 @@ struct EndedSession {
 }
 
 impl Supervisor {
+    /// Nobody joins this task, so only the log can say that a panic has ended it.
+    async fn run_and_log_panic(self) {
+        let name = self.name.clone();
+        if let Err(panic) = AssertUnwindSafe(self.run()).catch_unwind().await {
+            telemetry::node_stopped(&name);
+            resume_unwind(panic);
+        }
+    }
+
     /// Opens one session after another, with a backoff in between. Returns only when the client has
     /// shut down and its entry as a member is removed.
     async fn run(mut self) {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info, warn};
 
 use super::{
     TARGET,
@@ -125,6 +125,13 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, is_news: bool) {
     } else {
         debug!(target: TARGET, node, %cause, in_a_row, "connection ended");
     }
+}
+
+/// A node's supervisor has panicked.
+pub(crate) fn node_stopped(node: &str) {
+    let help = "the task that connects to this node has panicked, so this client never uses the \
+                node again: find the panic's message on stderr, and restart the process";
+    error!(target: TARGET, node, help, "node stopped");
 }
 
 /// A node has a new primary, whose votes count after `left` at the latest. They count sooner if all

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use redis::aio::ConnectionManager;
-use redlock_fifo::{BuildError, Builder, FifoRedlock, LockGuard, admin::Handoff};
+use redlock_fifo::{BuildError, Builder, Credentials, FifoRedlock, LockGuard, admin::Handoff};
 use test_support::{
-    Server, TIMEOUT,
+    Server, TIMEOUT, awaited,
     cluster::{Cluster, begin_move, move_slot},
-    connect, patient, soon, until,
+    connect,
+    events::Listener,
+    patient, soon, until,
 };
 use tokio::time::timeout;
 
@@ -176,4 +178,28 @@ async fn holders(client: &FifoRedlock, name: &str) -> usize {
 
 fn calls(server: &Server, command: &str) -> u64 {
     server.commandstats().get(command).copied().unwrap_or(0)
+}
+
+/// Each node is a cluster here, because such nodes share a table of connections.
+#[tokio::test]
+async fn l4_a_panic_stops_only_its_own_node_and_is_logged() {
+    let (listener, _guard) = Listener::listen();
+    let clusters = join_all([1; 3].map(Cluster::start)).await;
+    let address = |cluster: &Cluster| cluster.shards[0].primary.address();
+    let url = |cluster| format!("redis+cluster://{}", address(cluster));
+
+    let doomed = address(&clusters[0]);
+    let credentials = move |node: &str| {
+        assert!(!node.ends_with(&doomed), "the user's own panic");
+        Credentials::new("default", "any")
+    };
+    let builder = patient().nodes(clusters.iter().map(url));
+    let builder = builder
+        .restart_grace(Duration::ZERO)
+        .address_lag(Duration::ZERO);
+    let redlock = builder.credentials(credentials).connect_lazy().unwrap();
+
+    awaited(&listener, "node stopped").await;
+    drop(soon("a lock", redlock.lock("r", TTL)).await.unwrap());
+    assert_eq!(listener.only("node stopped").get("node"), url(&clusters[0]));
 }

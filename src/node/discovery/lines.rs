@@ -171,8 +171,11 @@ impl Lines {
 
     /// The connection of `line`. Dials if there is none, or if the last attempt has failed.
     fn connection(&self, line: Line<'_>) -> PendingConnection {
+        // Leave other nodes' attempts alone, because peeking at one that has panicked panics too.
         let mut connections = lock(&self.connections);
-        connections.retain(|_, pending| !matches!(pending.peek(), Some(Err(_))));
+        connections.retain(|id, pending| {
+            id.node != self.context.index || !matches!(pending.peek(), Some(Err(_)))
+        });
 
         let entry = connections.entry(self.id(line));
         entry.or_insert_with(|| self.dial(line)).clone()
