@@ -7,7 +7,7 @@
 use std::{
     io,
     net::SocketAddr,
-    sync::{Arc, LazyLock},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -38,8 +38,8 @@ const HANDSHAKE_TIMEOUTS: u32 = 4;
 const CA: &str = "tls_ca_pem";
 const CLIENT: &str = "tls_client_pem";
 
-static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
-    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+/// The authorities that the platform trusts, once a load has succeeded.
+static SYSTEM_ROOTS: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
 
 /// Validates `settings`. `is_used` is set if any node has a TLS URL.
 pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), BuildError> {
@@ -155,7 +155,7 @@ fn rustls_error(error: &io::Error) -> Option<&rustls::Error> {
 }
 
 /// The configuration with the client's certificate that is current now. It is built again only when
-/// that certificate has changed.
+/// that certificate has changed, or while the platform's authorities fail to load.
 fn current_config(context: &Context) -> Result<Arc<ClientConfig>, BuildError> {
     let settings = &context.settings.tls;
     let identity = current_identity(settings);
@@ -166,11 +166,16 @@ fn current_config(context: &Context) -> Result<Arc<ClientConfig>, BuildError> {
         return Ok(cached.config.clone());
     }
 
+    // Check this first, because another thread's load may succeed just after this one has failed.
+    let has_all_roots = settings.ca.is_some() || SYSTEM_ROOTS.get().is_some();
+
     let config = Arc::new(build(settings.ca.as_deref(), identity.as_ref())?);
-    *lock(&context.tls) = Some(CachedTls {
-        identity,
-        config: config.clone(),
-    });
+    if has_all_roots {
+        *lock(&context.tls) = Some(CachedTls {
+            identity,
+            config: config.clone(),
+        });
+    }
     Ok(config)
 }
 
@@ -206,7 +211,7 @@ fn build(ca: Option<&[u8]>, identity: Option<&TlsIdentity>) -> Result<ClientConf
 fn trusted_roots(ca: Option<&[u8]>) -> Result<RootCertStore, BuildError> {
     let mut roots = RootCertStore::empty();
     let Some(pem) = ca else {
-        roots.add_parsable_certificates(SYSTEM_ROOTS.iter().cloned());
+        roots.add_parsable_certificates(system_roots());
         return Ok(roots);
     };
 
@@ -216,6 +221,32 @@ fn trusted_roots(ca: Option<&[u8]>) -> Result<RootCertStore, BuildError> {
         added.map_err(|_| BuildError::invalid(CA, unparsable))?;
     }
     Ok(roots)
+}
+
+/// The authorities that the platform trusts, as far as they can be read now. A load that may have
+/// missed some, as for lack of file descriptors, is not remembered.
+fn system_roots() -> Vec<CertificateDer<'static>> {
+    if let Some(roots) = SYSTEM_ROOTS.get() {
+        return roots.clone();
+    }
+
+    let loaded = rustls_native_certs::load_native_certs();
+    let has_failed = loaded.certs.is_empty() || loaded.errors.iter().any(is_transient);
+    if !has_failed {
+        let _ = SYSTEM_ROOTS.set(loaded.certs.clone());
+    }
+    loaded.certs
+}
+
+/// Whether another load may not have this `error`. Many systems have a file that can never be read,
+/// and that must not cost a load for each connection.
+fn is_transient(error: &rustls_native_certs::Error) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+
+    let rustls_native_certs::ErrorKind::Io { inner, .. } = &error.kind else {
+        return false;
+    };
+    !matches!(inner.kind(), NotADirectory | NotFound | PermissionDenied)
 }
 
 /// The crypto provider that the process has installed, or else the one that a feature has chosen.

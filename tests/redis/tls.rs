@@ -3,16 +3,18 @@
 use std::{
     env, fs,
     path::PathBuf,
-    process::Command,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use redlock_fifo::{BuildError, Builder};
+use rustix::process::Resource;
 use rustls::crypto::{CryptoProvider, ring};
 use test_support::{Server, TIMEOUT, connect, listening, now, patient, servers, until};
 use tokio::{runtime::Runtime, time::timeout};
+
+use crate::isolation::{Shortage, rerun_alone};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -415,17 +417,8 @@ async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
 fn the_installed_crypto_provider_is_used_and_none_is_installed() {
     const CASE: &str = "REDLOCK_FIFO_PROVIDER";
     let Ok(case) = env::var(CASE) else {
-        let name = "tls::the_installed_crypto_provider_is_used_and_none_is_installed";
-        for case in ["none", "own"] {
-            let mut child = Command::new(env::current_exe().expect("a program"));
-            let output = child
-                .args(["--exact", name])
-                .env(CASE, case)
-                .output()
-                .expect("run");
-            let said = String::from_utf8_lossy(&output.stdout);
-            assert!(said.contains("1 passed"), "{case}: {said}");
-        }
+        rerun_alone(&[(CASE, "none")]);
+        rerun_alone(&[(CASE, "own")]);
         return;
     };
     if case == "own" {
@@ -507,4 +500,29 @@ async fn a_port_without_tls_is_named_as_the_likely_cause() {
             .contains("if this port has no TLS")
     };
     test_support::until("the health names the cause", names_the_cause).await;
+}
+
+#[tokio::test]
+async fn the_system_roots_are_loaded_again_after_a_shortage_of_descriptors() {
+    const NODE: &str = "REDLOCK_FIFO_NODE";
+    let Ok(url) = env::var(NODE) else {
+        let authority = Authority::new("ours");
+        let node = Encrypted::start(&authority.sign(&["127.0.0.1"]), &authority, false);
+        let url = node.url("127.0.0.1");
+        let roots = node.files.join("authority");
+        return rerun_alone(&[(NODE, &url), ("SSL_CERT_FILE", roots.to_str().unwrap())]);
+    };
+
+    let shortage = Shortage::begin(Resource::Nofile, 0);
+    let redlock = patient().nodes([&url]).connect_lazy().unwrap();
+    let health = || redlock.health().to_string();
+    until("an attempt has failed", || {
+        health().contains("cannot connect")
+    })
+    .await;
+    drop(shortage);
+
+    // Neither the process nor the first client remembers the failed load.
+    connect(patient().nodes([&url])).await;
+    until("the first client is ready", || redlock.health().is_ready()).await;
 }
