@@ -114,6 +114,7 @@ impl Holder<'_> {
 
         // Leave the shell's job, so that Ctrl-Z or a signal to the whole job cannot stop the
         // renewals. Do so only now, so that the command stays in the job and keeps the terminal.
+        // The wrapper learns from this step that the command has started.
         // This fails only for the leader of a process group, and a child never starts as one.
         let _ = setsid();
 

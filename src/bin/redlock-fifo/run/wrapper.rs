@@ -61,21 +61,26 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
     // reached the holder too.
     let mut witness = Witness::start();
     let mut received = Vec::new();
+    let mut deliveries = Vec::new();
 
     while family.code().is_none() {
         // CHLD only ends the wait early. The timeout also covers the case that CHLD is blocked.
         match timeout(TICK, signals.recv()).await {
             Ok(Some(Signal::CHILD) | None) => {}
             Ok(Some(first)) => {
-                let burst = collect_burst(first, signals).await;
+                let burst = collect_burst(first, signals, family).await;
                 let group_signal = witness.take_signal();
                 for &signal in &burst {
-                    pass_on(signal, group_signal, family);
+                    deliveries.push(Delivery::new(signal, group_signal));
                 }
                 received.extend(burst);
             }
             Err(_elapsed) => witness.replace_if_killed_alone(),
         }
+
+        // A holder that has seen a signal too late still starts the command, so a signal is kept
+        // until then.
+        deliveries.retain(|delivery| !delivery.try_send(family));
 
         family.reap(|pid, status| witness.note_exit(pid, status));
 
@@ -85,44 +90,78 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
     received
 }
 
-/// Returns `first` and the signals that follow it within a tick, each of them once.
-async fn collect_burst(first: Signal, signals: &mut Signals) -> Vec<Signal> {
+/// Returns `first` and the signals that follow it within a tick, each of them once. The holder
+/// hears of them at once, so that it starts no command in that time.
+async fn collect_burst(first: Signal, signals: &mut Signals, family: &Family) -> Vec<Signal> {
+    interrupt_holder(first, family);
+
     // timeout(1) signals this process first, and then its group. Both must count as one signal.
     sleep(TICK).await;
 
     let mut burst = vec![first];
     while let Ok(signal) = signals.try_recv() {
         if signal != Signal::CHILD && !burst.contains(&signal) {
+            interrupt_holder(signal, family);
             burst.push(signal);
         }
     }
     burst
 }
 
-/// Sends `signal` to the processes that have not received it yet. `group_signal` is the signal that
-/// was sent to this whole process group, if one was.
+/// Ends the holder's wait for the lock, unless `signal` is one that the holder would pass on.
+fn interrupt_holder(signal: Signal, family: &Family) {
+    if !is_for_command_alone(signal) {
+        family.signal_child(signal);
+    }
+}
+
+/// Whether `signal` spares the command's descendants. The holder passes such a signal on.
+fn is_for_command_alone(signal: Signal) -> bool {
+    matches!(signal, Signal::USR1 | Signal::USR2)
+}
+
+/// A signal on its way to the processes that have not received it yet.
 ///
 /// Each process must receive a signal only once, because a second one often aborts its clean-up.
-fn pass_on(signal: Signal, group_signal: Option<i32>, family: &Family) {
-    // If the signal went to the whole group, the processes in that group have it already.
-    let reached_group = if group_signal == Some(signal.as_raw()) {
-        processes::own_group()
-    } else {
-        None
-    };
+struct Delivery {
+    signal: Signal,
+    /// The group whose processes have the signal already.
+    reached_group: Option<i32>,
+}
 
-    // These are for the command alone, and the holder passes them on to it.
-    if matches!(signal, Signal::USR1 | Signal::USR2) {
-        if reached_group.is_none() {
-            family.signal_child(signal);
+impl Delivery {
+    /// `group_signal` is the signal that was sent to this whole process group, if one was.
+    fn new(signal: Signal, group_signal: Option<i32>) -> Self {
+        let reached_group = if group_signal == Some(signal.as_raw()) {
+            processes::group_of(getpid())
+        } else {
+            None
+        };
+        Self {
+            signal,
+            reached_group,
         }
-        return;
     }
 
-    // Signal the holder first, so that it starts no command after the search for its descendants.
-    family.signal_child(signal);
-    let is_unreached = |process: &Process| Some(process.group) != reached_group;
-    family::signal(family.child(), signal, is_unreached);
+    /// Sends the signal. Returns false if that must wait, because the command has not started.
+    fn try_send(&self, family: &Family) -> bool {
+        if is_for_command_alone(self.signal) {
+            if self.reached_group.is_none() {
+                family.signal_child(self.signal);
+            }
+            return true;
+        }
+
+        // The holder moves to a group of its own as soon as it has started the command.
+        let holder = family.child();
+        if processes::group_of(holder) != Some(holder.as_raw_pid()) {
+            return false;
+        }
+
+        let is_unreached = |process: &Process| Some(process.group) != self.reached_group;
+        family::signal(holder, self.signal, is_unreached);
+        true
+    }
 }
 
 /// Kills all processes that a dead holder has left, but none of the `strangers`. Only the holder
@@ -245,4 +284,40 @@ fn echoes(cat: &mut Child) -> bool {
         return true;
     };
     input.write_all(b"?").is_ok() && output.read_exact(&mut [0]).is_ok()
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use test_support::soon;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// A holder that sees TERM too late. It starts its command at the next CONT, by which time the
+    /// wrapper has dealt with TERM. Like the real one, it then leaves the job, and ends with the
+    /// command.
+    const LATE_HOLDER: &str = "
+        start() { trap - TERM CONT; exec setsid cat < <(exec sleep 100); }
+        trap 'trap start CONT' TERM
+        echo
+        while read -t 0.01; (($? > 128)); do :; done";
+
+    #[tokio::test]
+    async fn a_command_that_starts_just_after_a_signal_still_gets_it() {
+        let mut holder = Command::new("bash")
+            .args(["-c", LATE_HOLDER])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let _input = holder.stdin.take();
+        holder.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+        let (sender, mut signals) = mpsc::unbounded_channel();
+        sender.send(Signal::TERM).unwrap();
+
+        let mut family = Family::of(holder);
+        soon("the command ends", supervise(&mut family, &mut signals)).await;
+        assert_eq!(family.code(), Some(0));
+    }
 }
