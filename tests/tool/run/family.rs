@@ -225,6 +225,7 @@ fn s3_all_processes_get_term_and_then_kill_before_a_lease_runs_out() {
     }
     let told = job.ends(70, &workers.map(|_| "TERM"));
     assert!(told.contains("the lease could not be renewed"), "{told}");
+    assert!(told.contains("--node-timeout"), "{told}");
 }
 
 #[test]

@@ -7,10 +7,7 @@
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use redlock_fifo::{
-    LeaseLost, LockGuard,
-    admin::{Admin, RequestInfo},
-};
+use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, NodeHealth, admin::RequestInfo};
 use rustix::process::{Signal, getpid};
 use tokio::time::timeout;
 
@@ -18,6 +15,7 @@ use super::family::{self, Family};
 use crate::{
     args::RunArgs,
     failure::{Failure, LOST},
+    text::in_tool_terms,
 };
 
 /// The exit code at `--max-hold`, as in timeout(1).
@@ -26,7 +24,7 @@ const TIMED_OUT: u8 = 124;
 /// Watches the lease of a running command.
 pub(super) struct Deadline<'a> {
     guard: &'a LockGuard,
-    admin: Admin,
+    redlock: FifoRedlock,
     args: &'a RunArgs,
     /// The lease period.
     period: Duration,
@@ -46,14 +44,14 @@ struct Ending {
 impl<'a> Deadline<'a> {
     pub(super) fn new(
         guard: &'a LockGuard,
-        admin: Admin,
+        redlock: FifoRedlock,
         args: &'a RunArgs,
         period: Duration,
     ) -> Self {
         let now = Instant::now();
         Self {
             guard,
-            admin,
+            redlock,
             args,
             period,
             started: now,
@@ -110,7 +108,7 @@ impl<'a> Deadline<'a> {
             return Some(ended(LOST, &format!("the lease was lost: {loss}")));
         }
         if self.guard.remaining() <= self.period / 3 {
-            return Some(ended(LOST, "the lease could not be renewed in time"));
+            return Some(self.renewal_failure());
         }
         if is_orphaned {
             return Some(ended(LOST, "redlock-fifo was killed"));
@@ -121,6 +119,23 @@ impl<'a> Deadline<'a> {
             return Some(ended(TIMED_OUT, "it reached --max-hold"));
         }
         None
+    }
+
+    /// The failure for a lease that is running out, with the nodes' faults. They are read now,
+    /// because they may end with the command, as when it has filled the link.
+    fn renewal_failure(&self) -> Failure {
+        let mut reason = "the lease could not be renewed in time".to_owned();
+
+        let health = self.redlock.health();
+        for fault in health.nodes().iter().filter_map(NodeHealth::problem) {
+            reason += &format!("; {}: {}", fault.node(), in_tool_terms(fault));
+        }
+
+        // A slow node may show another fault, or none while the client keeps its connection.
+        if !reason.contains("--node-timeout") {
+            reason += "; if the servers or the network are slow, raise --node-timeout or --ttl";
+        }
+        ended(LOST, &reason)
     }
 
     /// Works out for how long the lock still keeps other clients out.
@@ -160,7 +175,7 @@ impl<'a> Deadline<'a> {
     /// Whether a placeholder has replaced the revoked lease on one of the names.
     async fn has_placeholder(&self) -> bool {
         for name in &self.args.names {
-            if let Ok(inspection) = self.admin.inspect(name).await
+            if let Ok(inspection) = self.redlock.admin().inspect(name).await
                 && inspection.holders().iter().any(RequestInfo::is_revoked)
             {
                 return true;

@@ -255,8 +255,8 @@ impl Holder<'_> {
     /// Waits until all of the command's processes have ended, and ends them if the lease cannot
     /// cover them any longer. Returns the command's exit code.
     async fn supervise(&mut self, mut family: Family, guard: &LockGuard) -> Result<u8, Failure> {
-        let mut deadline = Deadline::new(guard, self.redlock.admin(), self.args, self.period);
-        let mut leftovers = Leftovers::new(self.args.quiet);
+        let mut deadline = Deadline::new(guard, self.redlock.clone(), self.args, self.period);
+        let mut leftovers = Leftovers::new();
 
         loop {
             let has_descendants = family.reap(|_, _| {});
