@@ -24,7 +24,7 @@ const EXAMPLES: &str = "\
 Examples:
   export LOCK_NODES=redis://a,redis://b,redis://c
   redlock-fifo doctor
-  redlock-fifo run nightly --timeout 5m -- ./backup.sh
+  redlock-fifo run deploy --timeout 5m -- ./deploy.sh
   redlock-fifo list
   redlock-fifo show invoice:42
   redlock-fifo revoke invoice:42
@@ -269,10 +269,12 @@ Examples:
   redlock-fifo run vendor --permits 3 -c 'curl https://vendor.example | ./import'
 
 A cron job that one of several hosts runs, while the others stay silent:
-  redlock-fifo run nightly --no-wait --min-hold 1m --quiet -E 0 -- ./backup.sh
+  redlock-fifo run nightly --no-wait --min-hold 5m --max-hold 23h --quiet -E 0 -- ./backup.sh
+
+An agent that the job leaves running, such as gpg's, keeps the lock, so stop it in the script. --max-hold keeps such an agent, or a job that hangs, from blocking later runs. It also ends a job that is still working, so set it just below the job's period.
 
 Signals:
-  HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. If any process handles a signal, those that start at that moment can miss it. Ctrl-Z stops the command, and the lock stays held.
+  HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. If any process handles a signal, those that start at that moment can miss it. The command itself can miss a signal that is sent to the whole job in the instant before it starts. Ctrl-Z stops the command, and the lock stays held.
 
 When the command is ended:
   If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once.
@@ -332,7 +334,7 @@ pub(crate) struct RunArgs {
     /// The exit code if the lock was busy
     #[arg(long, short = 'E', value_name = "CODE", default_value = "1")]
     pub(crate) conflict_exit_code: u8,
-    /// Print only errors; a busy lock is not one
+    /// Print only errors, and the processes that outlive the command. A busy lock is no error
     #[arg(long, short)]
     pub(crate) quiet: bool,
     /// Keep the lock taken for this long after the command's start, even if it ends sooner. The

@@ -58,6 +58,19 @@ fn the_lock_is_held_until_the_last_process_has_ended() {
 }
 
 #[test]
+fn a_quiet_job_names_the_processes_that_keep_its_lock() {
+    let servers = servers(1);
+    let job = Job::run(&servers, "r --quiet", "sleep 100 & echo $!");
+    let agent = job.process();
+
+    let notice = job.notice();
+    assert!(notice.ends_with(&format!("it left: {agent}")), "{notice}");
+
+    send(agent, Signal::TERM);
+    job.ends(0, &[]);
+}
+
+#[test]
 fn after_term_the_lock_is_held_while_a_worker_cleans_up() {
     let servers = servers(1);
     let script = r#"sh -c 'sleep 100 & trap "echo cleaning; read _" TERM; echo $$; wait'; exit"#;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use self::job::{Job, assert_busy, is_stopped, send, successor, until, until_waiting};
-use test_support::{left, now, servers, waiting};
+use test_support::{left, now, proxy::Proxy, servers, waiting};
 
 /// A command that runs until it reads a line.
 const HOLD: &str = "echo ready; read _";
@@ -242,6 +242,37 @@ fn max_hold_ends_the_command_and_frees_the_lock() {
     Job::run(&servers, "r --max-hold 300ms", "sleep 100 & sleep 100").fails(124, "--max-hold");
     assert!(now() - since >= Duration::from_millis(300));
     assert_eq!(left(&servers), [""; 0]);
+}
+
+#[test]
+fn the_documented_cron_lines_end_an_agent_that_the_job_leaves() {
+    let (help, ..) = crate::outcome(crate::start(&[], &["run", "--help"]));
+    let manual = include_str!("../../../src/docs/operating.md");
+
+    for page in [&help, manual] {
+        let servers = servers(1);
+        let line = page.lines().find(|line| line.contains("run nightly"));
+        let line = line.unwrap().replace("23h", "1s").replace("5m", "1s");
+        let line = line.replace("-- ./backup.sh", "--node-timeout 10s -c 'sleep 100 &'");
+        Job::shell(&servers, &line, "").fails(124, "--max-hold");
+    }
+}
+
+#[test]
+fn a_job_that_cannot_renew_its_lease_says_what_was_wrong_with_the_nodes() {
+    let servers = servers(1);
+    let proxy = Proxy::to(&servers[0]);
+    let options = format!("--nodes {} --node-timeout 200ms", proxy.url());
+    let line = format!(r#"exec redlock-fifo run r {options} -c "$SCRIPT""#);
+    let script = "sleep 100 & trap 'echo TERM' TERM; echo ready; wait";
+    let job = ready(Job::shell(&servers, &line, script));
+
+    // The fault ends with the command, as if that had filled the link.
+    proxy.block(true);
+    assert_eq!(job.line(), "TERM");
+    proxy.block(false);
+
+    job.fails(70, "no reply in time (--node-timeout is 200ms");
 }
 
 #[test]

@@ -287,15 +287,13 @@ struct Leftovers {
     interrupted_at: Option<Instant>,
     /// When to tell the user about these processes; `None` once that time has passed.
     notice_at: Option<Instant>,
-    is_quiet: bool,
 }
 
 impl Leftovers {
-    fn new(is_quiet: bool) -> Self {
+    fn new() -> Self {
         Self {
             interrupted_at: None,
             notice_at: Some(Instant::now() + NOTICE_AFTER),
-            is_quiet,
         }
     }
 
@@ -321,9 +319,7 @@ impl Leftovers {
 
         if self.notice_at.is_some_and(|at| at <= now) {
             self.notice_at = None;
-            if !self.is_quiet {
-                report_leftovers();
-            }
+            report_leftovers();
         }
     }
 }
@@ -372,7 +368,8 @@ async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
     }
 }
 
-/// Lists the processes that the command has left.
+/// Lists the processes that the command has left. This ignores `--quiet`, because they may keep
+/// every later run of a cron job from starting.
 fn report_leftovers() {
     let processes = family::descendants(getpid());
     let pids: Vec<String> = processes
