@@ -223,30 +223,32 @@ fn trusted_roots(ca: Option<&[u8]>) -> Result<RootCertStore, BuildError> {
     Ok(roots)
 }
 
-/// The authorities that the platform trusts, as far as they can be read now. A load that may have
-/// missed some, as for lack of file descriptors, is not remembered.
+/// The authorities that the platform trusts, as far as they can be read now. A load is not
+/// remembered if it has found none, or if a shortage may have hidden some.
 fn system_roots() -> Vec<CertificateDer<'static>> {
     if let Some(roots) = SYSTEM_ROOTS.get() {
         return roots.clone();
     }
 
     let loaded = rustls_native_certs::load_native_certs();
-    let has_failed = loaded.certs.is_empty() || loaded.errors.iter().any(is_transient);
-    if !has_failed {
-        let _ = SYSTEM_ROOTS.set(loaded.certs.clone());
+    if loaded.certs.is_empty() || loaded.errors.iter().any(is_shortage) {
+        return loaded.certs;
     }
-    loaded.certs
+    SYSTEM_ROOTS.get_or_init(|| loaded.certs).clone()
 }
 
-/// Whether another load may not have this `error`. Many systems have a file that can never be read,
-/// and that must not cost a load for each connection.
-fn is_transient(error: &rustls_native_certs::Error) -> bool {
-    use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+/// Whether `error` comes from a lack of file descriptors or memory. Many systems have a file that
+/// can never be read, and that must not cause a load for each connection.
+fn is_shortage(error: &rustls_native_certs::Error) -> bool {
+    // `io::ErrorKind` lacks these two errors of Unix.
+    const ENFILE: i32 = 23;
+    const EMFILE: i32 = 24;
 
     let rustls_native_certs::ErrorKind::Io { inner, .. } = &error.kind else {
         return false;
     };
-    !matches!(inner.kind(), NotADirectory | NotFound | PermissionDenied)
+    let lacks_descriptors = matches!(inner.raw_os_error(), Some(ENFILE | EMFILE));
+    lacks_descriptors || inner.kind() == io::ErrorKind::OutOfMemory
 }
 
 /// The crypto provider that the process has installed, or else the one that a feature has chosen.

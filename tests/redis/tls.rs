@@ -2,6 +2,7 @@
 
 use std::{
     env, fs,
+    os::fd::AsRawFd,
     path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
@@ -505,21 +506,33 @@ async fn a_port_without_tls_is_named_as_the_likely_cause() {
 #[tokio::test]
 async fn the_system_roots_are_loaded_again_after_a_shortage_of_descriptors() {
     const NODE: &str = "REDLOCK_FIFO_NODE";
+    const FREE: &str = "REDLOCK_FIFO_FREE_DESCRIPTORS";
     let Ok(url) = env::var(NODE) else {
         let authority = Authority::new("ours");
         let node = Encrypted::start(&authority.sign(&["127.0.0.1"]), &authority, false);
-        let url = node.url("127.0.0.1");
-        let roots = node.files.join("authority");
-        return rerun_alone(&[(NODE, &url), ("SSL_CERT_FILE", roots.to_str().unwrap())]);
+        let other_root = node.files.join("other");
+        fs::write(&other_root, Authority::new("other").pem).unwrap();
+
+        // One descriptor is enough to load the file, but not the directory that has our root.
+        for free in ["0", "1"] {
+            rerun_alone(&[
+                (NODE, &node.url("127.0.0.1")),
+                (FREE, free),
+                ("SSL_CERT_FILE", other_root.to_str().unwrap()),
+                ("SSL_CERT_DIR", node.files.to_str().unwrap()),
+            ]);
+        }
+        return;
     };
 
-    let shortage = Shortage::begin(Resource::Nofile, 0);
+    let free: u64 = env::var(FREE).unwrap().parse().unwrap();
+    let first_unused = fs::File::open("/dev/null").unwrap().as_raw_fd();
+    let shortage = Shortage::begin(Resource::Nofile, first_unused as u64 + free);
+
     let redlock = patient().nodes([&url]).connect_lazy().unwrap();
     let health = || redlock.health().to_string();
-    until("an attempt has failed", || {
-        health().contains("cannot connect")
-    })
-    .await;
+    until("an attempt has failed", || !health().contains("connecting")).await;
+    assert!(!redlock.health().is_ready());
     drop(shortage);
 
     // Neither the process nor the first client remembers the failed load.
