@@ -61,7 +61,7 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
     // reached the holder too.
     let mut witness = Witness::start();
     let mut received = Vec::new();
-    let mut deliveries = Vec::new();
+    let mut pending = Vec::new();
 
     while family.code().is_none() {
         // CHLD only ends the wait early. The timeout also covers the case that CHLD is blocked.
@@ -71,16 +71,24 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
                 let burst = collect_burst(first, signals, family).await;
                 let group_signal = witness.take_signal();
                 for &signal in &burst {
-                    deliveries.push(Delivery::new(signal, group_signal));
+                    let has_reached_group = group_signal == Some(signal.as_raw());
+                    if !is_for_command_alone(signal) {
+                        pending.push((signal, has_reached_group));
+                    } else if !has_reached_group {
+                        family.signal_child(signal);
+                    }
                 }
                 received.extend(burst);
             }
             Err(_elapsed) => witness.replace_if_killed_alone(),
         }
 
-        // A holder that has seen a signal too late still starts the command, so a signal is kept
-        // until then.
-        deliveries.retain(|delivery| !delivery.try_send(family));
+        // The holder may start the command before it sees a signal, so the signal waits for that.
+        if !pending.is_empty() && has_started_command(family.child()) {
+            for (signal, has_reached_group) in pending.drain(..) {
+                pass_on(signal, has_reached_group, family);
+            }
+        }
 
         family.reap(|pid, status| witness.note_exit(pid, status));
 
@@ -90,8 +98,8 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
     received
 }
 
-/// Returns `first` and the signals that follow it within a tick, each of them once. The holder
-/// hears of them at once, so that it starts no command in that time.
+/// Returns `first` and the signals that follow it within a tick, each of them once. Interrupts the
+/// holder first, so that it starts no command during that tick.
 async fn collect_burst(first: Signal, signals: &mut Signals, family: &Family) -> Vec<Signal> {
     interrupt_holder(first, family);
 
@@ -120,48 +128,29 @@ fn is_for_command_alone(signal: Signal) -> bool {
     matches!(signal, Signal::USR1 | Signal::USR2)
 }
 
-/// A signal on its way to the processes that have not received it yet.
-///
-/// Each process must receive a signal only once, because a second one often aborts its clean-up.
-struct Delivery {
-    signal: Signal,
-    /// The group whose processes have the signal already.
-    reached_group: Option<i32>,
+/// Whether the `holder` has started the command, after which it moves to a group of its own. A
+/// descendant proves less, because it may be a failed attempt to start a script that lacks `#!`.
+fn has_started_command(holder: Pid) -> bool {
+    match processes::group_of(holder) {
+        Some(group) => group == holder.as_raw_pid(),
+        // /proc may hide the holder, and still show the command.
+        None => !family::descendants(holder).is_empty(),
+    }
 }
 
-impl Delivery {
-    /// `group_signal` is the signal that was sent to this whole process group, if one was.
-    fn new(signal: Signal, group_signal: Option<i32>) -> Self {
-        let reached_group = if group_signal == Some(signal.as_raw()) {
-            processes::group_of(getpid())
-        } else {
-            None
-        };
-        Self {
-            signal,
-            reached_group,
-        }
-    }
+/// Sends `signal` to those of the command's processes that have not received it yet.
+/// `has_reached_group` says that it was sent to this whole process group.
+///
+/// Each process must receive a signal only once, because a second one often aborts its clean-up.
+fn pass_on(signal: Signal, has_reached_group: bool, family: &Family) {
+    let reached_group = if has_reached_group {
+        processes::group_of(getpid())
+    } else {
+        None
+    };
 
-    /// Sends the signal. Returns false if that must wait, because the command has not started.
-    fn try_send(&self, family: &Family) -> bool {
-        if is_for_command_alone(self.signal) {
-            if self.reached_group.is_none() {
-                family.signal_child(self.signal);
-            }
-            return true;
-        }
-
-        // The holder moves to a group of its own as soon as it has started the command.
-        let holder = family.child();
-        if processes::group_of(holder) != Some(holder.as_raw_pid()) {
-            return false;
-        }
-
-        let is_unreached = |process: &Process| Some(process.group) != self.reached_group;
-        family::signal(holder, self.signal, is_unreached);
-        true
-    }
+    let is_unreached = |process: &Process| Some(process.group) != reached_group;
+    family::signal(family.child(), signal, is_unreached);
 }
 
 /// Kills all processes that a dead holder has left, but none of the `strangers`. Only the holder
