@@ -36,7 +36,7 @@ pub(super) async fn resolve(host: &str, port: u16) -> Answer {
 
 /// A pool of threads that has no queue and no limit.
 struct Pool {
-    /// A stack, so that the threads that a burst has left get no more work, and end.
+    /// A stack, so that spare threads stay idle, and end.
     idle: Mutex<Vec<IdleThread>>,
     /// How long a thread stays idle before it ends.
     keep_alive: Duration,

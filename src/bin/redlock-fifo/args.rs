@@ -271,7 +271,7 @@ Examples:
 A cron job that one of several hosts runs, while the others stay silent:
   redlock-fifo run nightly --no-wait --min-hold 5m --max-hold 23h --quiet -E 0 -- ./backup.sh
 
-An agent that the job leaves running, such as gpg's, keeps the lock, so stop it in the script. --max-hold keeps such an agent, or a job that hangs, from blocking later runs. It also ends a job that is still working, so set it just below the job's period.
+A hung job or a leftover agent, such as gpg-agent, keeps the lock until --max-hold. Stop agents in the script. --max-hold also ends a job that is still working, so set it just below the job's period.
 
 Signals:
   HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. If any process handles a signal, those that start at that moment can miss it. The command itself can miss a signal that is sent to the whole job in the instant before it starts. Ctrl-Z stops the command, and the lock stays held.
@@ -280,7 +280,7 @@ When the command is ended:
   If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once.
 
 What is not covered:
-  A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). A program that keeps forking and exiting might escape too. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
+  A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, or the survivor cannot open files, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). A program that keeps forking and exiting might escape too. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
 
 Exit codes:
   The command's, or 128 + n if signal n ended the command or the wait. Otherwise:

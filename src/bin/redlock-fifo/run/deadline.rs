@@ -122,7 +122,7 @@ impl<'a> Deadline<'a> {
     }
 
     /// The failure for a lease that is running out, with the nodes' faults. They are read now,
-    /// because they may end with the command, as when it has filled the link.
+    /// because ending the command may clear them, for example on a saturated link.
     fn renewal_failure(&self) -> Failure {
         let mut reason = "the lease could not be renewed in time".to_owned();
 
