@@ -38,7 +38,7 @@ pub(super) async fn resolve(address: &Address, context: &Context) -> io::Result<
 
 /// Opens the Unix socket at `address`, or else a socket to the first of the `resolved` addresses
 /// that answers.
-#[cfg_attr(not(feature = "test-util"), allow(unused_variables))]
+#[cfg_attr(not(all(unix, feature = "test-util")), allow(unused_variables))]
 pub(super) async fn dial(
     address: &Address,
     resolved: &[SocketAddr],

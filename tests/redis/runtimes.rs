@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, Ticket};
+use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 use test_support::{
     Server, TIMEOUT, client, connections, now, patient, residue, servers, until, urls,
 };
@@ -135,7 +135,7 @@ async fn s3_lost_completes_within_a_second_after_a_suspend() {
     let lost = timeout(TTL + TTL / 10, lost)
         .await
         .expect("S3: `lost` is ready");
-    assert_eq!(lost.expect("no panic"), LeaseLost::Expired);
+    assert_eq!(lost.expect("no panic"), redlock_fifo::LeaseLost::Expired);
 }
 
 /// The handles that remain after a client's runtime has ended.
