@@ -2,9 +2,12 @@
 
 use std::{
     collections::BTreeSet,
+    fs::File,
+    io::{self, BufRead},
     path::{Path, PathBuf},
     process::Stdio,
     sync::{Arc, Mutex},
+    thread,
     time::Duration,
 };
 
@@ -14,7 +17,7 @@ use test_support::{Server, eventually, example, send_signal, sentinel::Group, so
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
-    process::{Child, ChildStdout, Command},
+    process::{Child, ChildStderr, ChildStdout, Command},
     task::JoinSet,
     time::sleep,
 };
@@ -38,8 +41,10 @@ impl Replica {
         command
             .envs(variables.iter().copied())
             .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
             .kill_on_drop(true);
         let mut process = command.spawn().unwrap();
+        capture(process.stderr.take().unwrap());
 
         let mut output = BufReader::new(process.stdout.take().unwrap());
         let mut line = String::new();
@@ -68,6 +73,16 @@ impl Replica {
                 .success()
         );
     }
+}
+
+/// Adds a replica's `log` to the test's own output, which is shown only if the test fails.
+fn capture(log: ChildStderr) {
+    let log = io::BufReader::new(File::from(log.into_owned_fd().unwrap()));
+    thread::spawn(|| {
+        for line in log.lines().map_while(Result::ok) {
+            eprintln!("{line}");
+        }
+    });
 }
 
 /// Sends a request such as `GET /`, and returns the status; `None` if the replica did not take it.

@@ -287,6 +287,8 @@ impl Server {
             .args(&self.args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
+            // A shell may report that it has killed the server, or that there was none to kill.
+            .stderr(Stdio::null())
             .spawn()
             .expect("a shell");
         let mut pid = String::new();
