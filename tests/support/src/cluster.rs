@@ -37,8 +37,7 @@ pub struct Shard {
 impl Cluster {
     /// A cluster of `count` shards of equal size.
     pub async fn start(count: usize) -> Self {
-        // A server ends at once if its bus port is taken or too high, and `start_tcp` then picks
-        // another port.
+        // A server ends at once if its bus port is taken, and `start_tcp` then picks another port.
         let members =
             Vec::from_iter((0..count * 2).map(|_| Server::start_tcp(ARGS.as_flattened())));
 

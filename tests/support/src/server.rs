@@ -23,6 +23,7 @@ use std::{
 };
 
 use redis::Value;
+use rustix::process::{Pid, test_kill_process};
 
 use crate::until;
 
@@ -46,7 +47,7 @@ pub struct Server {
 #[derive(Debug)]
 struct Running {
     wrapper: Child,
-    pid: String,
+    pid: Pid,
 }
 
 impl Server {
@@ -75,9 +76,7 @@ impl Server {
     pub fn start_at(option: &str, args: &[&str]) -> Self {
         for _ in 0..10 {
             // Another process may take the port first. The loop then tries a new one.
-            let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-            let port = listener.local_addr().expect("an address").port();
-            drop(listener);
+            let port = candidate_port();
             let server = Self::new(args, Some((option.to_owned(), port)));
             if server.launch() {
                 return server;
@@ -296,14 +295,14 @@ impl Server {
         BufReader::new(output)
             .read_line(&mut pid)
             .expect("a process id");
-        let pid = pid.trim().to_owned();
-        let gone = || !PathBuf::from(format!("/proc/{pid}")).exists();
+        let pid = pid.trim().parse().ok().and_then(Pid::from_raw);
+        let pid = pid.expect("a process id");
+        let is_gone = || test_kill_process(pid).is_err();
 
         let mut came_up = false;
         for _ in 0..LOOKS {
             came_up = self.replies();
-            // Without /proc this only waits longer for a server that failed to start.
-            if came_up || cfg!(target_os = "linux") && gone() {
+            if came_up || is_gone() {
                 break;
             }
             sleep(LOOK);
@@ -362,6 +361,21 @@ impl Drop for Server {
             let _ = running.wrapper.wait();
         }
         let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+/// A port that is probably free, and low enough for a cluster's bus to lie 10,000 above it.
+fn candidate_port() -> u16 {
+    const BUS_OFFSET: u16 = 10_000;
+
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let port = listener.local_addr().expect("an address").port();
+
+    // macOS hands ports out in sequence, so the next one would be too high as well.
+    if port > u16::MAX - BUS_OFFSET {
+        port - 4 * BUS_OFFSET
+    } else {
+        port
     }
 }
 
