@@ -158,7 +158,7 @@ pub(crate) fn ends(behaviour: impl AsyncFnOnce() + Send + 'static) {
         runtime.block_on(behaviour());
         done.send(()).unwrap();
     });
-    let finished = finished.recv_timeout(Duration::from_secs(20));
+    let finished = finished.recv_timeout(TIMEOUT);
     assert_eq!(finished, Ok(()), "a task spins, or the behaviour failed");
 }
 
