@@ -56,10 +56,9 @@ pub(in crate::node) fn sentinel_run_id<'a>(
 
 /// The text that follows `name` in a list of alternating names and values.
 fn field<'a>(list: &'a Value, name: &str) -> Option<&'a str> {
-    for pair in array(list)?.chunks_exact(2) {
-        if let [key, value] = pair
-            && text(key) == Some(name)
-        {
+    let (pairs, _rest) = array(list)?.as_chunks();
+    for [key, value] in pairs {
+        if text(key) == Some(name) {
             return text(value);
         }
     }
