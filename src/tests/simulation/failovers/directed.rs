@@ -255,7 +255,7 @@ fn point_address(host: &mut Host, server: ServerId) {
 }
 
 #[test]
-fn s9_no_proxy_gives_a_second_holder() {
+fn s9_a_mesh_or_a_switch_after_the_handshake_gives_no_second_holder() {
     let cases = [
         (USUAL, Proxy::Mesh),
         (USUAL, Proxy::Switch),
