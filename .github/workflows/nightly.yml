@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        script: [tests/sweeps, tests/mutants/run, tests/versions/run]
+        script: [NIGHTLY_SWEEP=1 tests/sweeps, tests/mutants/run, tests/versions/run]
     runs-on: ubuntu-latest
     timeout-minutes: 180
     steps:

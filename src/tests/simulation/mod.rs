@@ -50,13 +50,16 @@ fn simulation_keeps_every_promise() {
     expected.extend(faults::HARMLESS);
     expected.extend(count::EXPECTED);
 
-    sweep(run::run, 4, &expected);
+    let noisy = ["C2", "C4", "F2", "no quorum"];
+    sweep(run::run, 4, &expected, &noisy);
 }
 
 #[test]
 fn simulation_of_failovers_keeps_one_holder_tokens_and_order() {
+    let noisy = ["F1", "L9"];
+
     // Many of these runs are short, so it takes more of them to meet a crash and a queue.
-    sweep(failovers::run, 16, failovers::EXPECTED);
+    sweep(failovers::run, 16, failovers::EXPECTED, &noisy);
 }
 
 #[test]

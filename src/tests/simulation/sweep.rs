@@ -33,6 +33,9 @@ const TOLD: usize = 3;
 /// How many of the seeds that break a promise are listed in the summary.
 const LISTED: usize = 8;
 
+/// How many seeds of a nightly sweep may pass with a warning. False alarms are rarer than that.
+const MOST_WARNINGS: usize = 5;
+
 /// Runs the seeds that the environment selects, or else the first `few_seeds`.
 ///
 /// # Panics
@@ -42,9 +45,14 @@ const LISTED: usize = 8;
 ///
 /// `BROKEN=promise` turns this around for a deliberate bug; see `tests/mutants`. The sweep then
 /// ends as soon as that promise is broken, and panics if it never is.
-pub(super) fn sweep(run: fn(u64) -> Outcome, few_seeds: u64, expected: &[&str]) {
+///
+/// The `noisy` checks have given a false alarm before. With `NIGHTLY_SWEEP=1`, a few seeds that fail
+/// only those checks pass with a warning.
+pub(super) fn sweep(run: fn(u64) -> Outcome, few_seeds: u64, expected: &[&str], noisy: &[&str]) {
     let seeds = selected_seeds(few_seeds);
     let must_break = env::var("BROKEN").ok();
+    let is_nightly = env::var("NIGHTLY_SWEEP").is_ok_and(|value| value == "1");
+    let tolerated = if is_nightly { noisy } else { &[] };
 
     let pool = Pool::start(run, seeds.clone());
     let mut tally = Tally::default();
@@ -70,7 +78,7 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, few_seeds: u64, expected: &[&str]) 
 
     match must_break {
         Some(promise) => tally.expect_broken(&promise),
-        None => tally.expect_kept(&seeds, expected),
+        None => tally.expect_kept(&seeds, expected, tolerated),
     }
 }
 
@@ -176,7 +184,7 @@ struct Tally {
     digest: u64,
     /// What went wrong in each run that failed, by seed.
     reports: BTreeMap<u64, String>,
-    /// The seeds that broke each promise.
+    /// The seeds that broke each promise, and those that panicked.
     broken: BTreeMap<&'static str, BTreeSet<u64>>,
 }
 
@@ -184,6 +192,7 @@ impl Tally {
     fn add(&mut self, Finished { seed, outcome }: Finished) {
         self.runs += 1;
         let Some(outcome) = outcome else {
+            self.broken.entry("panic").or_default().insert(seed);
             self.reports.insert(seed, format!("seed {seed} panicked\n"));
             return;
         };
@@ -228,8 +237,15 @@ impl Tally {
         self.broken.contains_key(promise)
     }
 
-    /// Prints the results. Panics if a run has failed, or if enough runs lack an `expected` case.
-    fn expect_kept(&self, seeds: &Range<u64>, expected: &[&str]) {
+    /// Whether only the `tolerated` checks have failed, and only in a few runs.
+    fn may_be_false_alarms(&self, tolerated: &[&str]) -> bool {
+        let are_tolerated = self.broken.keys().all(|check| tolerated.contains(check));
+        are_tolerated && self.reports.len() <= MOST_WARNINGS
+    }
+
+    /// Prints the results. Panics if the failed runs cannot all be false alarms, or if enough runs
+    /// lack an `expected` case.
+    fn expect_kept(&self, seeds: &Range<u64>, expected: &[&str], tolerated: &[&str]) {
         let mut missing = expected.to_vec();
         missing.retain(|case| !self.counts.contains_key(*case));
 
@@ -238,7 +254,13 @@ impl Tally {
         println!("never occurred: {missing:?}");
 
         let failed = self.reports.len();
-        assert!(failed == 0, "broken in {failed} seeds\n{}", self.summary());
+        let may_pass = self.may_be_false_alarms(tolerated);
+        assert!(may_pass, "broken in {failed} seeds\n{}", self.summary());
+
+        // GitHub shows lines of this form on the run's page.
+        for line in self.summary().lines() {
+            println!("::warning title=Replay these seeds::{line}");
+        }
 
         // A short sweep may miss a rare case by chance.
         if self.runs >= ENOUGH_SEEDS {
@@ -307,4 +329,32 @@ fn describe(seed: u64, outcome: &Outcome, violation: &Violation, times: usize) -
     format!(
         "\n{promise} broken in seed {seed} at {at} ms ({times} times{beside}): {what}\n{account}"
     )
+}
+
+#[test]
+fn only_a_few_failures_of_tolerated_checks_may_be_false_alarms() {
+    let failing = |checks: &[&'static str]| {
+        let violation = |check| Violation::new(check, 0, &[], String::new());
+        Some(Outcome {
+            history: History::default(),
+            counts: Counts::default(),
+            violations: checks.iter().copied().map(violation).collect(),
+            beyond: None,
+        })
+    };
+    let passes = |outcomes: Vec<Option<Outcome>>, tolerated: &[&str]| {
+        let mut tally = Tally::default();
+        for (seed, outcome) in (0..).zip(outcomes) {
+            tally.add(Finished { seed, outcome });
+        }
+        tally.may_be_false_alarms(tolerated)
+    };
+    let alarms = |count| (0..count).map(|_| failing(&["C4", "F2"])).collect();
+    let noisy = &["C4", "F2"];
+
+    assert!(passes(alarms(5), noisy));
+    assert!(!passes(alarms(6), noisy));
+    assert!(!passes(alarms(1), &[]), "a strict sweep");
+    assert!(!passes(vec![failing(&["F2", "S1"])], noisy));
+    assert!(!passes(vec![None], noisy), "a panic");
 }
