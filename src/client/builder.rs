@@ -23,9 +23,9 @@ use crate::{
 /// away. Most services change only [`key_prefix`](Self::key_prefix),
 /// [`wait_timeout`](Self::wait_timeout) and [`max_hold`](Self::max_hold).
 ///
-/// Settings that also exist in the Python project `redlock-fifo` have the same names, defaults and
-/// meaning. To read them from a file, see `Config` (feature `serde`). Each `connect` creates a
-/// separate client.
+/// Settings that also exist in the Python project `redlock-fifo` keep their names and defaults, but
+/// [four behave differently](crate::docs::migrating#from-the-python-project). To read the settings
+/// from a file, see `Config` (feature `serde`). Each `connect` creates a separate client.
 ///
 /// # Examples
 ///
@@ -168,7 +168,8 @@ impl Builder {
     /// often as possible.
     ///
     /// Defaults to 200 ms, as in Python. With servers that push, the handoff is immediate, whatever
-    /// this setting is.
+    /// this setting is. A shorter delay also makes waiters give up sooner; see
+    /// [`fifo_retry_count`](Self::fifo_retry_count).
     pub fn fifo_retry_delay(mut self, delay: Duration) -> Self {
         self.settings.timing.fifo_retry_delay = delay;
         self

@@ -12,7 +12,7 @@
 //! | `SHUTDOWN_TIMEOUT` | `9s` | fits into Compose's 10 s; on Kubernetes, set `25s` |
 //!
 //! Also raise `SHUTDOWN_TIMEOUT` to `25s`, and Compose's `stop_grace_period` above that, if Redis has
-//! replicas. A tick can wait 13 s for a frozen Redis replica, and is skipped if the shutdown ends first.
+//! replicas. A tick can wait 14 s for a frozen Redis replica, and is skipped if the shutdown ends first.
 
 use std::{env, time::Duration};
 
