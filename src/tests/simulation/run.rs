@@ -3,7 +3,7 @@
 //! A run has three acts. First the workers make random calls under random faults. Then the faults
 //! heal, and some scenarios are played. Finally all clients shut down.
 
-use std::time::Duration;
+use std::{cell::Cell, panic, sync::Once, time::Duration};
 
 use tokio::{
     task::JoinHandle,
@@ -99,6 +99,7 @@ pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) ->
     count::take();
     rng::CALL.set(NOBODY);
     life::AFTER_STEP.take();
+    watch_for_panics();
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -106,9 +107,29 @@ pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) ->
         .build()
         .expect("a runtime");
     let mut history = runtime.block_on(play);
+    assert!(!HAS_PANICKED.get(), "a task has panicked");
 
     history.close();
     history
+}
+
+thread_local! {
+    static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes [`HAS_PANICKED`] show this thread's panics from now on. Tokio would hide a panic in a task
+/// that nobody joins.
+fn watch_for_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let report = panic::take_hook();
+        panic::set_hook(Box::new(move |panic| {
+            HAS_PANICKED.set(true);
+            report(panic);
+        }));
+    });
+
+    HAS_PANICKED.set(false);
 }
 
 /// Sets the stage, plays the three acts, and returns what happened.
@@ -451,4 +472,13 @@ async fn take_history(sim: &Sim, agenda: JoinHandle<()>) -> History {
     network.tap.lock().unwrap().take();
 
     sim.with(|world| std::mem::take(&mut world.history))
+}
+
+#[test]
+#[should_panic(expected = "a task has panicked")]
+fn a_panic_in_a_spawned_task_fails_the_run() {
+    in_virtual_time(0, async {
+        let _ = tokio::spawn(async { panic!("a bug") }).await;
+        History::default()
+    });
 }
