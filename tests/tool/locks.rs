@@ -578,7 +578,8 @@ fn top_ends_on_q_or_a_signal_and_restores_the_terminal() {
         let path = pty::ptsname(&user, []).expect("a name");
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let terminal = open(path, flags, Mode::empty()).expect("a terminal");
-        let modes = || tcgetattr(&terminal).expect("settings").local_modes;
+        // macOS itself sets `PENDIN` when a terminal returns to reading whole lines.
+        let modes = || tcgetattr(&terminal).expect("settings").local_modes - LocalModes::PENDIN;
         let before = modes();
         let end = || terminal.try_clone().expect("a copy");
         let top = command(&servers, &["top"])
