@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs::File,
     io::{self, BufRead},
     path::{Path, PathBuf},
     process::Stdio,
@@ -17,7 +16,7 @@ use test_support::{Server, eventually, example, send_signal, sentinel::Group, so
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
-    process::{Child, ChildStderr, ChildStdout, Command},
+    process::{Child, ChildStdout, Command},
     task::JoinSet,
     time::sleep,
 };
@@ -41,10 +40,9 @@ impl Replica {
         command
             .envs(variables.iter().copied())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
+            .stderr(captured_output())
             .kill_on_drop(true);
         let mut process = command.spawn().unwrap();
-        capture(process.stderr.take().unwrap());
 
         let mut output = BufReader::new(process.stdout.take().unwrap());
         let mut line = String::new();
@@ -75,14 +73,15 @@ impl Replica {
     }
 }
 
-/// Adds a replica's `log` to the test's own output, which is shown only if the test fails.
-fn capture(log: ChildStderr) {
-    let log = io::BufReader::new(File::from(log.into_owned_fd().unwrap()));
+/// A pipe into the test's own output, which is shown only if the test fails.
+fn captured_output() -> io::PipeWriter {
+    let (reader, writer) = io::pipe().unwrap();
     thread::spawn(|| {
-        for line in log.lines().map_while(Result::ok) {
+        for line in io::BufReader::new(reader).lines().map_while(Result::ok) {
             eprintln!("{line}");
         }
     });
+    writer
 }
 
 /// Sends a request such as `GET /`, and returns the status; `None` if the replica did not take it.
