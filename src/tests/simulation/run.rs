@@ -16,7 +16,7 @@ use super::{
     count::{self, Counts},
     ending::{self, SHUTDOWN_ENDS_WITHIN},
     faults::{self, ONE_MORE, OTHER_LISTS, RATE},
-    history::{History, Ms, NOBODY, Settings, Violation, WHOLE_RUN, What},
+    history::{History, Ms, NOBODY, Note, Settings, Violation, WHOLE_RUN, What},
     life::{self, Part},
     promises,
     rng::{self, SeededRng},
@@ -107,11 +107,20 @@ pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) ->
         .build()
         .expect("a runtime");
     let mut history = runtime.block_on(play);
-    assert!(!HAS_PANICKED.get(), "a task has panicked");
+
+    // Panicking here would hide the run's other violations.
+    if HAS_PANICKED.get() {
+        let at = history.notes.last().map_or(0, |note| note.at);
+        let what = What::Broken(PANIC, Vec::new(), "a task has panicked".into());
+        history.notes.push(Note { at, what });
+    }
 
     history.close();
     history
 }
+
+/// The label for a run in which something has panicked.
+pub(super) const PANIC: &str = "panic";
 
 thread_local! {
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
@@ -475,10 +484,12 @@ async fn take_history(sim: &Sim, agenda: JoinHandle<()>) -> History {
 }
 
 #[test]
-#[should_panic(expected = "a task has panicked")]
 fn a_panic_in_a_spawned_task_fails_the_run() {
-    in_virtual_time(0, async {
+    let history = in_virtual_time(0, async {
         let _ = tokio::spawn(async { panic!("a bug") }).await;
         History::default()
     });
+
+    let labels = promises::violations(&history).map(|violation| violation.promise);
+    assert_eq!(Vec::from_iter(labels), [PANIC]);
 }

@@ -16,7 +16,7 @@ use std::{
 use super::{
     count::Counts,
     history::{History, Violation, What},
-    run::Outcome,
+    run::{Outcome, PANIC},
 };
 use crate::proto::id::digest;
 
@@ -192,7 +192,7 @@ impl Tally {
     fn add(&mut self, Finished { seed, outcome }: Finished) {
         self.runs += 1;
         let Some(outcome) = outcome else {
-            self.broken.entry("panic").or_default().insert(seed);
+            self.broken.entry(PANIC).or_default().insert(seed);
             self.reports.insert(seed, format!("seed {seed} panicked\n"));
             return;
         };

@@ -12,6 +12,7 @@ use crate::tests::simulation::{
         self,
         order::{ORDER, overtakings},
     },
+    run::PANIC,
     world::World,
 };
 
@@ -35,6 +36,7 @@ const JUDGED: &[&str] = &[
     "L10",
     ORDER,
     PAUSE,
+    PANIC,
     invariant::BACKED,
 ];
 
