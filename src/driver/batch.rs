@@ -2,7 +2,7 @@
 
 use smallvec::{SmallVec, smallvec};
 
-use super::{Key, queues::Lane};
+use super::{Key, congestion::Sample, queues::Lane};
 use crate::proto::{
     message::Command,
     quorum::NodeIndex,
@@ -19,6 +19,7 @@ pub(super) struct Batch {
     pub(super) node: NodeIndex,
     pub(super) lane: Lane,
     pub(super) session_id: u64,
+    pub(super) sent_at: Time,
     /// When the client stops waiting for the reply.
     pub(super) deadline: Time,
     /// When the node stops accepting the call (R1).
@@ -32,6 +33,16 @@ impl Batch {
     pub(super) fn push(&mut self, key: Key, command: Command) {
         self.keys.push(key);
         self.commands.push(command);
+    }
+
+    /// What the call shows of the node's load, if it has ended at `now`.
+    pub(super) fn sample(&self, has_reply: bool, now: Time) -> Sample {
+        Sample {
+            session_id: self.session_id,
+            sent_at: self.sent_at,
+            ended_at: now,
+            has_reply,
+        }
     }
 
     /// One batch for each command.

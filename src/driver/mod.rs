@@ -16,10 +16,12 @@
 //! | [`outages`] | When requests must wait for other clients to return. |
 //! | [`row`] | One request, and what its callers have been told about it. |
 //! | [`schedule`], [`queues`], [`batch`] | When commands are due, in which order they go, and with which others. |
+//! | [`congestion`] | How many commands a slow node may have in flight. |
 //! | [`reports`] | What a change of the connections means for the requests. |
 //! | [`releases`] | The releases that a new primary may lack. |
 
 mod batch;
+mod congestion;
 mod entry;
 mod outages;
 pub(crate) mod partitions;

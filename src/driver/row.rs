@@ -39,6 +39,13 @@ pub(super) enum Owner {
     Nobody,
 }
 
+impl Owner {
+    /// Whether the request is for a call that does not wait for a holder, such as `try_lock`.
+    pub(super) fn is_no_wait(self) -> bool {
+        matches!(self, Self::Caller(caller) if caller.wait == Wait::NO_WAIT)
+    }
+}
+
 /// What the driver needs to know of the call that has made a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
@@ -66,6 +73,8 @@ pub(super) struct Effects {
     pub(super) gauges: Gauges,
     /// The nodes whose clocks have just been found to be ahead.
     pub(super) clocks_ahead: Vec<NodeIndex>,
+    /// A node that has been congested for some seconds.
+    pub(super) congested: Option<NodeIndex>,
     pub(super) wakes_driver: bool,
     /// Whether to wake the callers that wait for the client as a whole.
     pub(super) wakes_client: bool,
@@ -79,14 +88,15 @@ impl Effects {
             events,
             gauges,
             clocks_ahead,
+            congested,
             wakes_driver,
             wakes_client,
         } = self;
 
         let wakes = *wakes_driver || *wakes_client || !signals.is_empty();
-        let reports =
-            !events.is_empty() || *gauges != Gauges::default() || !clocks_ahead.is_empty();
-        !wakes && !reports
+        let reports = !events.is_empty() || *gauges != Gauges::default();
+        let warns = !clocks_ahead.is_empty() || congested.is_some();
+        !wakes && !reports && !warns
     }
 }
 

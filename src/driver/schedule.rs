@@ -1,10 +1,10 @@
 //! What the driver has to do next: the requests' timers, and their commands that are due.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     Key,
-    queues::{Lane, Queues},
+    queues::{Lane, Priority, Queues},
 };
 use crate::proto::{
     quorum::NodeIndex,
@@ -23,6 +23,8 @@ pub(super) struct Schedule {
 /// One request's entries in the [`Schedule`].
 #[derive(Debug)]
 pub(super) struct Slot {
+    /// Whether the caller does not wait for a holder, and so must not wait for a backlog either.
+    is_no_wait: bool,
     timer: Option<Time>,
     queued: Box<[Queued]>,
 }
@@ -33,21 +35,23 @@ struct Queued {
     /// The purpose under which the request waits to be sent. An entry in the queues with another
     /// purpose is out of date.
     purpose: Option<Purpose>,
+    priority: Priority,
     /// See [`Request::release_waits`].
     release_waits: bool,
 }
 
 impl Schedule {
-    pub(super) fn new(nodes: usize) -> Self {
+    pub(super) fn new(nodes: usize, node_timeout: Duration) -> Self {
         Self {
             timers: BTreeSet::new(),
-            queues: (0..nodes).map(|_| Queues::default()).collect(),
+            queues: (0..nodes).map(|_| Queues::new(node_timeout)).collect(),
         }
     }
 
     /// The slot for a new request, which has no entries yet.
-    pub(super) fn slot(&self) -> Slot {
+    pub(super) fn slot(&self, is_no_wait: bool) -> Slot {
         Slot {
+            is_no_wait,
             timer: None,
             queued: self.queues.iter().map(|_| Queued::default()).collect(),
         }
@@ -82,9 +86,15 @@ impl Schedule {
             match request.due(node, cx) {
                 Some(due) if due <= cx.now => {
                     let purpose = request.purpose(node, cx);
-                    if queued.purpose != Some(purpose) {
+                    let priority = if slot.is_no_wait || request.may_block_queue(node) {
+                        Priority::High
+                    } else {
+                        Priority::Low
+                    };
+                    if queued.purpose != Some(purpose) || queued.priority != priority {
                         queued.purpose = Some(purpose);
-                        queues.push(request.resource(), purpose, key);
+                        queued.priority = priority;
+                        queues.push(request.resource(), purpose, priority, key);
                         have_queues_changed = true;
                     }
                 }
@@ -135,7 +145,7 @@ impl Schedule {
 
     /// When the driver has something to do next.
     pub(super) fn next_work(&self, now: Time) -> Option<Time> {
-        let can_send = |queues: &Queues| Lane::ALL.iter().any(|lane| queues.room(*lane) > 0);
+        let can_send = |queues: &Queues| Lane::ALL.iter().any(|lane| queues.room(*lane, now) > 0);
         if self.queues.iter().any(can_send) {
             return Some(now);
         }

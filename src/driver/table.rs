@@ -120,6 +120,9 @@ impl Table {
         for node in effects.clocks_ahead {
             telemetry::clock_ahead(self.nodes[node].name());
         }
+        if let Some(node) = effects.congested {
+            telemetry::congested(self.nodes[node].name(), &self.limits, now);
+        }
         let name_of = |node: usize| self.nodes[node].name();
         for (subject, events) in effects.events {
             for event in events {

@@ -16,6 +16,7 @@ pub(crate) struct Limits {
     pub(super) unpolled: RateLimit,
     pub(super) cut_off: RateLimit,
     pub(super) refused: RateLimit,
+    pub(super) congested: RateLimit,
     pub(super) foreign: RateLimit,
     pub(super) unanswered: RateLimit,
 

@@ -75,6 +75,17 @@ fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
 }
 
+/// A node's replies have been slow for some seconds, so the client holds commands back.
+pub(crate) fn congested(node: &str, limits: &Limits, now: Time) {
+    let Some(suppressed) = limits.congested.pass(now) else {
+        return;
+    };
+    let help = "replies are slow, so requests wait in this client and may be served out of order: \
+                if this goes on, give the server more CPU time, or set a wait_timeout to limit the \
+                backlog; if the server is idle, check the network and this process's own load";
+    warn!(target: TARGET, node, suppressed, help, "node is congested");
+}
+
 /// Starts a node's series at zero, so that they appear even if the node never connects.
 pub(crate) fn node_known(node: &str) {
     let series = Meter::Node(node);
