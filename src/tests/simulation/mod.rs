@@ -14,6 +14,8 @@
 //!   and `faults` says which fault voids which promise.
 //! - `failovers`: replicated servers of each topology.
 //! - `processes`: real servers and real processes.
+//!
+//! `overload` has directed tests with a workload of their own, whose requests arrive at a fixed rate.
 
 // A test may fail by panicking.
 #![allow(clippy::unwrap_used)]
@@ -28,6 +30,7 @@ mod history;
 mod life;
 mod observe;
 mod outage;
+mod overload;
 mod processes;
 mod promises;
 mod rng;

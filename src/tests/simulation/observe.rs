@@ -31,7 +31,7 @@ const TTL_ROUNDING: Ms = 2;
 static PRINTS_STEPS: LazyLock<bool> = LazyLock::new(|| std::env::var("STEPS").is_ok());
 
 /// What the validators need to know of one command in a call.
-struct Command<'a> {
+pub(super) struct Command<'a> {
     key: &'a str,
     name: &'a str,
     id: &'a str,
@@ -40,7 +40,7 @@ struct Command<'a> {
 
 /// The commands in a call of `scripts/batch.lua`, which describes the format; `None` for any other
 /// call.
-fn parse_batch(words: &[String]) -> Option<Vec<Command<'_>>> {
+pub(super) fn parse_batch(words: &[String]) -> Option<Vec<Command<'_>>> {
     /// The ticket is the fifth of a command's numbers, and is left off until the request has one.
     const NUMBERS_WITH_TICKET: usize = 5;
 
