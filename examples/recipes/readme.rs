@@ -26,7 +26,7 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
     let name = format!("invoice:{id}");
     let request = app.redlock.lock(name, Duration::from_secs(10));
     let outcome = tokio::select! {
-        outcome = request => outcome,
+        outcome = request.wait_timeout(Duration::from_secs(15)) => outcome,
         // Dropping the request gives up its place in the queue.
         () = app.stopping.cancelled() => return StatusCode::SERVICE_UNAVAILABLE,
     };
