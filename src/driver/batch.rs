@@ -2,7 +2,7 @@
 
 use smallvec::{SmallVec, smallvec};
 
-use super::{Key, congestion::Sample, queues::Lane};
+use super::{Key, queues::Lane};
 use crate::proto::{
     message::Command,
     quorum::NodeIndex,
@@ -33,16 +33,6 @@ impl Batch {
     pub(super) fn push(&mut self, key: Key, command: Command) {
         self.keys.push(key);
         self.commands.push(command);
-    }
-
-    /// What the call shows of the node's load, if it has ended at `now`.
-    pub(super) fn sample(&self, has_reply: bool, now: Time) -> Sample {
-        Sample {
-            session_id: self.session_id,
-            sent_at: self.sent_at,
-            ended_at: now,
-            has_reply,
-        }
     }
 
     /// One batch for each command.

@@ -6,47 +6,57 @@
 //!
 //! The rules come from the internet's congestion control:
 //!
-//! - A call is *slow* if its round-trip time (RTT) is well above the *base RTT*, which is that of
-//!   an idle server (LEDBAT, RFC 6817).
-//! - One slow call may be a blip. The window is halved only if all calls stay slow for another
-//!   round trip (CoDel, RFC 8289).
-//! - The window then grows with the cube of the time since that cut (CUBIC, RFC 9438). It thus
+//! - A call is *slow* if its round-trip time (RTT) is far above the *base RTT*, which is that of an
+//!   idle server (LEDBAT, RFC 6817).
+//! - One slow call may be a blip. Congestion begins only if all calls stay slow for another round
+//!   trip (CoDel, RFC 8289). From then on, each round trip with a slow call halves the window.
+//! - The window grows with the cube of the time since its last cut (CUBIC, RFC 9438). It thus
 //!   recovers equally fast at any distance, and also while it is unused.
 
 use std::time::Duration;
 
-use crate::proto::time::Time;
+use crate::{
+    error::Cause,
+    proto::{time::Time, timing::scaled},
+};
 
 /// The smallest window. With fewer commands in a call, the call's own cost would take much of the
 /// server's time. With more, a few dozen clients could still overload a small server.
-const MIN_WINDOW: usize = 8;
+const MIN_WINDOW: usize = 4;
 
-/// A call is slow if it uses a fifth of the time between the base RTT and `node_timeout`. The rest
-/// absorbs the overshoot before a cut takes effect. By default that fifth is 100 ms, which is also
-/// the longest pause that a container's CPU limit causes on a server that keeps up.
-const SLOW_DIVISOR: u32 = 5;
+/// A call is slow if it uses this fraction of the time between the base RTT and its timeout: 300 ms
+/// by default. With less, a network's jitter would throttle an idle server. With more, calls would
+/// time out before a cut took effect.
+const SLOW_FRACTION: f64 = 0.6;
 
-/// After a time of *n* × `node_timeout`, the window has grown by this factor times *n*³. By default
-/// that is 4 commands after a second, which many clients can add at once, and 500 after 5 s.
+/// A shorter delay is never slow. The calls for the shortest ttls time out at any hiccup, and must
+/// not throttle the others.
+const MIN_DELAY: Duration = Duration::from_millis(50);
+
+/// A silent node loses its session within the time of this many timeouts. If the session outlives
+/// that, the node still answers heartbeats, and is only too slow for the calls.
+const SILENT_TIMEOUTS: u32 = 3;
+
+/// After the time of *n* timeouts, the window has grown by this factor times *n*³. By default that
+/// is 4 commands after a second, which many clients can add at once, and 500 after 5 s.
 const GROWTH: f64 = 0.5;
 
-/// Congestion is worth a warning once it has lasted this long. A burst is usually over sooner.
-const PERSISTENT: Duration = Duration::from_secs(5);
-
-/// Congestion is over after this many times `node_timeout` without a cut, because the window is
+/// Congestion is over after the time of this many timeouts without a cut, because the window is
 /// wide again by then.
-const RECOVERY_TIMEOUTS: u32 = 10;
+const RECOVERY_TIMEOUTS: f64 = 10.0;
 
-/// The congestion window of one node.
-#[derive(Debug)]
+/// Congestion is worth a warning once it has lasted this long. A burst is usually over sooner.
+const WARN_AFTER: Duration = Duration::from_secs(5);
+
+/// The congestion window of one node. It limits nothing until its first cut.
+#[derive(Debug, Default)]
 pub(super) struct CongestionWindow {
-    node_timeout: Duration,
     /// `None` before the first reply.
     base_rtt: Option<Duration>,
-    /// When the present round trip of slow calls began; `None` after a timely reply.
-    slow_since: Option<Time>,
-    /// The session on which a call has timed out since the last reply.
-    silent_session: Option<u64>,
+    /// When a slow call was last counted; `None` while the node is healthy.
+    slow_at: Option<Time>,
+    /// The session on which a slow call has failed since the last success.
+    failing_session: Option<u64>,
     last_cut: Option<Cut>,
 }
 
@@ -56,8 +66,16 @@ struct Cut {
     at: Time,
     /// The size after the cut.
     size: usize,
+    /// The timeout of the slow call. The next sign of congestion can take about as long to arrive.
+    timeout: Duration,
     /// When the first cut of this congestion was made.
     congested_since: Time,
+}
+
+impl Cut {
+    fn age_in_timeouts(self, now: Time) -> f64 {
+        now.since(self.at).div_duration_f64(self.timeout)
+    }
 }
 
 /// A call that has ended.
@@ -66,8 +84,26 @@ pub(super) struct Sample {
     pub(super) session_id: u64,
     pub(super) sent_at: Time,
     pub(super) ended_at: Time,
-    /// Whether any of its commands has succeeded.
-    pub(super) has_reply: bool,
+    pub(super) timeout: Duration,
+    pub(super) outcome: Outcome,
+}
+
+/// How a command has ended, from worst to best. A call has the best outcome of its commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Outcome {
+    Failed,
+    TimedOut,
+    Succeeded,
+}
+
+impl Outcome {
+    pub(super) fn of<T>(reply: &Result<T, Cause>) -> Self {
+        match reply {
+            Ok(_) => Self::Succeeded,
+            Err(Cause::TimedOut | Cause::Late) => Self::TimedOut,
+            Err(_) => Self::Failed,
+        }
+    }
 }
 
 impl Sample {
@@ -77,98 +113,96 @@ impl Sample {
 }
 
 impl CongestionWindow {
-    /// A window that limits nothing until its first cut.
-    pub(super) fn new(node_timeout: Duration) -> Self {
-        Self {
-            node_timeout,
-            base_rtt: None,
-            slow_since: None,
-            silent_session: None,
-            last_cut: None,
-        }
-    }
-
-    /// How many commands may be in flight.
+    /// The size of the window, in commands.
     pub(super) fn size(&self, now: Time) -> usize {
         let Some(cut) = self.last_cut else {
             return usize::MAX;
         };
-        let age = now.since(cut.at).div_duration_f64(self.node_timeout);
+        let age = cut.age_in_timeouts(now);
         let growth = GROWTH * age * age * age;
         cut.size.saturating_add(growth as usize)
     }
 
     /// Whether the window has just been cut, in a congestion that has lasted for some seconds.
-    pub(super) fn is_persistently_congested(&self, now: Time) -> bool {
+    pub(super) fn should_warn(&self, now: Time) -> bool {
         self.last_cut
-            .is_some_and(|cut| cut.at == now && now.since(cut.congested_since) >= PERSISTENT)
+            .is_some_and(|cut| cut.at == now && now.since(cut.congested_since) >= WARN_AFTER)
     }
 
     /// Adapts the window to a call that has ended while `in_flight` commands were using the window.
     pub(super) fn on_sample(&mut self, sample: Sample, in_flight: usize) {
-        let rtt = sample.rtt();
-        if sample.has_reply {
+        let has_succeeded = sample.outcome == Outcome::Succeeded;
+        if has_succeeded {
+            let rtt = sample.rtt();
             self.base_rtt = Some(self.base_rtt.map_or(rtt, |base_rtt| base_rtt.min(rtt)));
-            self.silent_session = None;
+            self.failing_session = None;
         }
 
-        if self.is_slow(rtt) {
+        if self.is_slow(sample) {
             self.on_slow_call(sample, in_flight);
-        } else if sample.has_reply {
-            self.slow_since = None;
+        } else if has_succeeded && self.congested_since(sample.ended_at).is_none() {
+            self.slow_at = None;
         }
     }
 
-    fn is_slow(&self, rtt: Duration) -> bool {
+    fn is_slow(&self, sample: Sample) -> bool {
         let base_rtt = self.base_rtt.unwrap_or_default();
-        let headroom = self.node_timeout.saturating_sub(base_rtt);
-        rtt.saturating_sub(base_rtt) > headroom / SLOW_DIVISOR
+        let delay = sample.rtt().saturating_sub(base_rtt);
+        let headroom = sample.timeout.saturating_sub(base_rtt);
+        delay >= MIN_DELAY && delay > scaled(headroom, SLOW_FRACTION)
+    }
+
+    /// Whether a slow call shows nothing beyond the last one that was counted.
+    fn is_repeat(&self, sample: Sample) -> bool {
+        let Some(slow_at) = self.slow_at else {
+            return false;
+        };
+
+        // Consecutive failures on one session are an outage, unless the node was congested before.
+        // Sending less would not end it, and the waiters need the whole window to return (F2).
+        let is_congested = self.congested_since(sample.ended_at).is_some();
+        if !is_congested && self.failing_session == Some(sample.session_id) {
+            let may_be_silent = sample.sent_at < slow_at.plus(sample.timeout * SILENT_TIMEOUTS);
+            return sample.outcome == Outcome::Failed || may_be_silent;
+        }
+
+        // The calls that were in flight together have all met the same delay.
+        sample.sent_at < slow_at
     }
 
     fn on_slow_call(&mut self, sample: Sample, in_flight: usize) {
-        // The calls that were in flight together have all met the same delay, so it counts once.
-        if self.slow_since.is_some_and(|since| sample.sent_at < since) {
+        if self.is_repeat(sample) {
             return;
         }
-
-        // So does a silence. Sending less would not end an outage, and the waiters need the whole
-        // window to restore their places afterwards (F2).
-        if !sample.has_reply {
-            if self.silent_session == Some(sample.session_id) {
-                return;
-            }
-            self.silent_session = Some(sample.session_id);
+        if sample.outcome != Outcome::Succeeded {
+            self.failing_session = Some(sample.session_id);
         }
 
         let now = sample.ended_at;
-        let was_slow = self.slow_since.is_some();
-        self.slow_since = Some(now);
-        if !was_slow {
+        let may_be_blip = self.slow_at.is_none();
+        self.slow_at = Some(now);
+        if may_be_blip {
             return;
         }
 
         let used = in_flight.min(self.size(now));
         if used > MIN_WINDOW {
-            self.cut(used, now);
-        } else if sample.has_reply {
-            // The client cannot send less, so the delay is not its doing. The route may be longer.
+            self.last_cut = Some(Cut {
+                at: now,
+                size: (used / 2).max(MIN_WINDOW),
+                timeout: sample.timeout,
+                congested_since: self.congested_since(now).unwrap_or(now),
+            });
+        } else if sample.outcome == Outcome::Succeeded {
+            // A cut would not reduce so few commands. Assume that the route has become longer.
             self.base_rtt = Some(sample.rtt());
         }
     }
 
-    /// Shrinks the window to half of the part that was `used`.
-    fn cut(&mut self, used: usize, now: Time) {
-        let recovery = self.node_timeout.saturating_mul(RECOVERY_TIMEOUTS);
-        let congested_since = match self.last_cut {
-            Some(cut) if now.since(cut.at) < recovery => cut.congested_since,
-            _ => now,
-        };
-
-        self.last_cut = Some(Cut {
-            at: now,
-            size: (used / 2).max(MIN_WINDOW),
-            congested_since,
-        });
+    /// When the present congestion began, if there is one.
+    fn congested_since(&self, now: Time) -> Option<Time> {
+        let cut = self.last_cut?;
+        (cut.age_in_timeouts(now) < RECOVERY_TIMEOUTS).then_some(cut.congested_since)
     }
 }
 
@@ -182,14 +216,16 @@ mod tests {
     struct Sender {
         window: CongestionWindow,
         session_id: u64,
+        timeout: Duration,
         now: Time,
     }
 
     impl Sender {
         fn with_base_rtt(millis: u64) -> Self {
             let mut sender = Self {
-                window: CongestionWindow::new(Duration::from_millis(500)),
+                window: CongestionWindow::default(),
                 session_id: 1,
+                timeout: Duration::from_millis(500),
                 now: Time::ORIGIN,
             };
             sender.reply_after(millis);
@@ -197,21 +233,26 @@ mod tests {
         }
 
         fn reply_after(&mut self, millis: u64) -> usize {
-            self.call(millis, true)
+            self.call(millis, Outcome::Succeeded)
         }
 
         fn fail_after(&mut self, millis: u64) -> usize {
-            self.call(millis, false)
+            self.call(millis, Outcome::Failed)
+        }
+
+        fn time_out(&mut self) -> usize {
+            self.call(500, Outcome::TimedOut)
         }
 
         /// Returns the size of the window after the call.
-        fn call(&mut self, millis: u64, has_reply: bool) -> usize {
+        fn call(&mut self, millis: u64, outcome: Outcome) -> usize {
             let in_flight = self.window.size(self.now).min(200);
             let sample = Sample {
                 session_id: self.session_id,
                 sent_at: self.now,
                 ended_at: self.now.plus(Duration::from_millis(millis)),
-                has_reply,
+                timeout: self.timeout,
+                outcome,
             };
 
             self.now = sample.ended_at;
@@ -221,17 +262,17 @@ mod tests {
     }
 
     #[test]
-    fn only_slow_round_trips_in_a_row_halve_the_window() {
+    fn congestion_begins_with_two_slow_round_trips_in_a_row() {
         let mut sender = Sender::with_base_rtt(1);
-        let sizes = [300, 1, 300, 300, 300].map(|millis| sender.reply_after(millis));
-        assert_eq!(sizes, [UNLIMITED, UNLIMITED, UNLIMITED, 100, 50]);
+        let sizes = [400, 1, 400, 400, 1, 400].map(|millis| sender.reply_after(millis));
+        assert_eq!(sizes, [UNLIMITED, UNLIMITED, UNLIMITED, 100, 100, 50]);
     }
 
     #[test]
     fn an_unused_window_grows_slowly_at_first_and_then_fast() {
         let mut sender = Sender::with_base_rtt(1);
-        sender.reply_after(300);
-        sender.reply_after(300);
+        sender.reply_after(400);
+        sender.reply_after(400);
 
         let size_after = |secs| {
             sender
@@ -246,30 +287,50 @@ mod tests {
 
     #[test]
     fn a_call_that_fails_at_once_measures_nothing() {
-        let mut sender = Sender::with_base_rtt(250);
+        let mut sender = Sender::with_base_rtt(350);
         sender.fail_after(0);
-        sender.reply_after(250);
-        assert_eq!(sender.reply_after(400), UNLIMITED);
+        sender.reply_after(350);
+        assert_eq!(sender.reply_after(480), UNLIMITED);
 
         sender.fail_after(0);
-        assert_eq!(sender.reply_after(400), 100);
+        assert_eq!(sender.reply_after(480), 100);
     }
 
     #[test]
     fn the_base_rtt_rises_if_the_smallest_window_does_not_help() {
         let mut sender = Sender::with_base_rtt(1);
-        let sizes = [250; 10].map(|millis| sender.reply_after(millis));
-        assert_eq!(sizes, [UNLIMITED, 100, 50, 25, 12, 8, 8, 8, 9, 12]);
+        let sizes = [400; 10].map(|millis| sender.reply_after(millis));
+        assert_eq!(sizes, [UNLIMITED, 100, 50, 25, 12, 6, 4, 4, 6, 10]);
     }
 
     #[test]
-    fn f2_a_silence_cuts_the_window_only_if_it_recurs_after_a_reconnect() {
+    fn a_call_is_judged_by_its_own_timeout_unless_that_is_tiny() {
+        for (timeout, rtt, size) in [(200, 150, 100), (2000, 600, UNLIMITED), (33, 30, UNLIMITED)] {
+            let mut sender = Sender::with_base_rtt(1);
+            sender.timeout = Duration::from_millis(timeout);
+            sender.reply_after(rtt);
+            assert_eq!(sender.reply_after(rtt), size, "{timeout} ms");
+        }
+    }
+
+    #[test]
+    fn l1_timeouts_cut_the_window_if_the_session_outlives_them() {
+        let mut sender = Sender::with_base_rtt(1);
+        for _ in 0..4 {
+            assert_eq!(sender.time_out(), UNLIMITED);
+        }
+        assert_eq!(sender.time_out(), 100);
+        assert_eq!(sender.time_out(), 50);
+    }
+
+    #[test]
+    fn f2_an_outage_cuts_the_window_only_if_it_recurs_after_a_reconnect() {
         let mut sender = Sender::with_base_rtt(1);
         for _ in 0..10 {
             assert_eq!(sender.fail_after(500), UNLIMITED);
         }
 
         sender.session_id += 1;
-        assert_eq!(sender.fail_after(500), 100);
+        assert_eq!(sender.time_out(), 100);
     }
 }

@@ -1,6 +1,6 @@
 //! What the driver has to do next: the requests' timers, and their commands that are due.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use super::{
     Key,
@@ -41,10 +41,10 @@ struct Queued {
 }
 
 impl Schedule {
-    pub(super) fn new(nodes: usize, node_timeout: Duration) -> Self {
+    pub(super) fn new(nodes: usize) -> Self {
         Self {
             timers: BTreeSet::new(),
-            queues: (0..nodes).map(|_| Queues::new(node_timeout)).collect(),
+            queues: (0..nodes).map(|_| Queues::default()).collect(),
         }
     }
 

@@ -1,8 +1,7 @@
 //! Directed tests of congestion control (L1, R13).
 //!
 //! In a [`Service`], requests keep arriving whether or not earlier ones have ended. An outage thus
-//! leaves a backlog, which the sweeps' callers never do. The other tests check that congestion
-//! control costs nothing where no server is overloaded.
+//! leaves a backlog, which the sweeps' callers never do.
 
 // These tests read the clock directly, which the code under test must not do.
 #![allow(clippy::disallowed_methods)]
@@ -405,19 +404,36 @@ async fn a_blip_neither_slows_the_next_burst_nor_causes_a_warning() {
 #[tokio::test(start_paused = true)]
 async fn f2_a_round_trip_that_rises_for_good_costs_no_place_and_soon_no_speed() {
     let (listener, _guard) = Listener::listen();
+    for round_trip in [millis(250), millis(400)] {
+        let memory = MemoryDeployment::new(1);
+        let [client] = connect(&memory).await;
+        let _holder = client.lock("queue", TTL).await.unwrap();
+        let tickets = enqueue_many(&client, 200).await;
+
+        set_round_trip(&memory, round_trip);
+        for _ in 0..50 {
+            sleep(millis(200)).await;
+            assert_eq!(places(&memory), tickets.len());
+        }
+        expect_fast_burst(&client, round_trip).await;
+    }
+    assert_eq!(warnings(&listener), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn jitter_does_not_throttle_an_idle_server() {
     let memory = MemoryDeployment::new(1);
     let [client] = connect(&memory).await;
-    let _holder = client.lock("queue", TTL).await.unwrap();
-    let tickets = enqueue_many(&client, 200).await;
+    drop(client.lock("first", TTL).await.unwrap());
+    memory.network.state().link(0, 0).delay = millis(10)..=millis(140);
 
-    let round_trip = millis(250);
-    set_round_trip(&memory, round_trip);
-    for _ in 0..50 {
-        sleep(millis(200)).await;
-        assert_eq!(places(&memory), tickets.len());
+    let mut requests = JoinSet::new();
+    for number in 0..1000 {
+        let request = client.lock(format!("r{number}"), TTL);
+        requests.spawn(request.wait_timeout(millis(300)));
+        sleep(millis(5)).await;
     }
-    expect_fast_burst(&client, round_trip).await;
-    assert_eq!(warnings(&listener), 0);
+    assert!(requests.join_all().await.iter().all(Result::is_ok));
 }
 
 /// Puts `count` waiters into the queue of the lock `queue`.
@@ -433,10 +449,9 @@ fn places(memory: &MemoryDeployment) -> usize {
     reply.unwrap().parse().unwrap()
 }
 
-/// Takes 500 distant waiters, each for a name of its own, through a `fault`. Meanwhile the locks are
+/// Takes 500 waiters, each for a name of its own, through a `fault`. Meanwhile the locks are
 /// released, and another client asks for some of them. All waiters must be served first, and soon.
 async fn expect_waiters_to_return(memory: &MemoryDeployment, fault: impl Future<Output = ()>) {
-    set_round_trip(memory, millis(100));
     let [holder, waiter, latecomer] = connect(memory).await;
     let guards = lock_many(&holder, "r", 500).await;
 
@@ -448,6 +463,7 @@ async fn expect_waiters_to_return(memory: &MemoryDeployment, fault: impl Future<
         .collect();
     sleep(millis(500)).await;
 
+    // A latecomer that wins keeps its lock in this list, so its waiter is never served.
     let mut latecomers = Vec::new();
     let meanwhile = async {
         sleep(millis(500)).await;
@@ -467,15 +483,21 @@ async fn expect_waiters_to_return(memory: &MemoryDeployment, fault: impl Future<
 #[tokio::test(start_paused = true)]
 async fn f2_f4_l9_distant_waiters_return_in_time_after_an_outage() {
     let memory = MemoryDeployment::new(1);
+    set_round_trip(&memory, millis(100));
     expect_waiters_to_return(&memory, stall(&memory, secs(3))).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn f2_f4_l9_distant_waiters_return_in_time_after_a_failover() {
-    let memory = MemoryDeployment::replicated(Topology::Address);
-    let failover = async {
-        stall(&memory, secs(3)).await;
-        memory.fail_over();
-    };
-    expect_waiters_to_return(&memory, failover).await;
+    for (before, after) in [(100, 100), (2, 150)] {
+        let memory = MemoryDeployment::replicated(Topology::Address);
+        set_round_trip(&memory, millis(before));
+
+        let failover = async {
+            stall(&memory, secs(3)).await;
+            set_round_trip(&memory, millis(after));
+            memory.fail_over();
+        };
+        expect_waiters_to_return(&memory, failover).await;
+    }
 }
