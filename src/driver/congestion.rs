@@ -88,6 +88,12 @@ pub(super) struct Sample {
     pub(super) outcome: Outcome,
 }
 
+impl Sample {
+    fn rtt(self) -> Duration {
+        self.ended_at.since(self.sent_at)
+    }
+}
+
 /// How a command has ended, from worst to best. A call has the best outcome of its commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Outcome {
@@ -103,12 +109,6 @@ impl Outcome {
             Err(Cause::TimedOut | Cause::Late) => Self::TimedOut,
             Err(_) => Self::Failed,
         }
-    }
-}
-
-impl Sample {
-    fn rtt(self) -> Duration {
-        self.ended_at.since(self.sent_at)
     }
 }
 
