@@ -124,12 +124,7 @@ impl Job {
             .stat()
             .unwrap()
             .ppid;
-        until("the wrapper has its witness", || {
-            let mut all = all_processes()
-                .unwrap()
-                .filter_map(|process| process.ok()?.stat().ok());
-            all.any(|process| process.ppid == wrapper && process.comm == "cat")
-        });
+        witness_of(Pid::from_raw(wrapper).unwrap());
         holder
     }
 
@@ -162,6 +157,20 @@ impl Drop for Job {
             let _ = self.child.wait();
         }
     }
+}
+
+/// The `cat` by which `wrapper` recognizes a signal to the whole job. Waits until it has started.
+#[track_caller]
+pub(super) fn witness_of(wrapper: Pid) -> Pid {
+    let mut witness = None;
+    until("the wrapper has its witness", || {
+        witness = all_processes()
+            .unwrap()
+            .filter_map(|process| process.ok()?.stat().ok())
+            .find(|process| process.ppid == wrapper.as_raw_pid() && process.comm == "cat");
+        witness.is_some()
+    });
+    Pid::from_raw(witness.unwrap().pid).unwrap()
 }
 
 /// A job that waits in the queue for `r`, and then prints which of `processes` still exist.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use self::job::{Job, assert_busy, is_stopped, send, successor, until, until_waiting};
+use self::job::{Job, assert_busy, is_stopped, send, successor, until, until_waiting, witness_of};
 use test_support::{left, now, proxy::Proxy, servers, waiting};
 
 /// A command that runs until it reads a line.
@@ -170,6 +170,28 @@ fn a_waiting_job_leaves_the_queue_when_it_is_killed() {
         second.ends(code, &[]);
         assert_eq!(waiting(&servers[0]), 0);
     }
+}
+
+#[test]
+fn ctrl_c_does_not_wait_out_the_shutdown_limit_while_the_server_hangs() {
+    let servers = servers(1);
+    let _first = ready(Job::run(&servers, "r", HOLD));
+    let proxy = Proxy::to(&servers[0]);
+    let options = format!("r --ttl 30 --nodes {}", proxy.url());
+    let second = Job::run(&servers, &options, "echo ran");
+    until_waiting(&servers);
+    let witness = witness_of(second.pid());
+    proxy.block(true);
+
+    // The holder is left out, as if its INT had merged with the one that the wrapper sends it.
+    let since = now();
+    send(second.pid(), Signal::STOP);
+    send(witness, Signal::INT);
+    send(second.pid(), Signal::INT);
+    send(second.pid(), Signal::CONT);
+
+    second.ends(-2, &[]);
+    assert!(now() - since < Duration::from_secs(25));
 }
 
 #[test]

@@ -78,6 +78,12 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
                         family.signal_child(signal);
                     }
                 }
+                if pending
+                    .iter()
+                    .any(|&(_, has_reached_group)| has_reached_group)
+                {
+                    hurry_holder(family);
+                }
                 received.extend(burst);
             }
             Err(_elapsed) => witness.replace_if_killed_alone(),
@@ -121,6 +127,12 @@ fn interrupt_holder(signal: Signal, family: &Family) {
     if !is_for_command_alone(signal) {
         family.signal_child(signal);
     }
+}
+
+/// Cuts the holder's shutdown short, as any further signal does. This is always TERM, which cannot
+/// merge with the INT of Ctrl-C, and which the holder disregards while the command runs.
+fn hurry_holder(family: &Family) {
+    family.signal_child(Signal::TERM);
 }
 
 /// Whether `signal` spares the command's descendants. The holder passes such a signal on.
