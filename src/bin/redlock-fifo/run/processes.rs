@@ -1,6 +1,6 @@
 //! Queries the system's processes. Only Linux lets a process adopt orphans.
 
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, getpid};
 
 pub(super) use system::{adopt_orphans, all, is_ignored};
 
@@ -32,11 +32,11 @@ fn has(set: u64, signal: Signal) -> bool {
     set & bit != 0
 }
 
-/// The group of the process `pid`.
-pub(super) fn group_of(pid: Pid) -> Option<i32> {
-    // The group is 0 if its leader is outside the PID namespace, and rustix's `getpgid` rejects 0.
-    let process = all().into_iter().find(|process| process.pid == pid)?;
-    Some(process.group)
+/// The group of this process.
+pub(super) fn own_group() -> Option<i32> {
+    // The group is 0 if its leader is outside the PID namespace, and rustix's `getpgrp` rejects 0.
+    let own = all().into_iter().find(|process| process.pid == getpid())?;
+    Some(own.group)
 }
 
 #[cfg(target_os = "linux")]

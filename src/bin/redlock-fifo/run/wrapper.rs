@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, WaitStatus, getpid, kill_process};
+use rustix::process::{Pid, Signal, WaitStatus, getpid, kill_process, test_kill_process_group};
 use signal_hook::low_level::emulate_default_handler;
 use tokio::time::{sleep, timeout};
 
@@ -143,11 +143,7 @@ fn is_for_command_alone(signal: Signal) -> bool {
 /// Whether the `holder` has started the command, after which it moves to a group of its own. A
 /// descendant proves less, because it may be a failed attempt to start a script that lacks `#!`.
 fn has_started_command(holder: Pid) -> bool {
-    match processes::group_of(holder) {
-        Some(group) => group == holder.as_raw_pid(),
-        // /proc may hide the holder, and still show the command.
-        None => !family::descendants(holder).is_empty(),
-    }
+    test_kill_process_group(holder).is_ok()
 }
 
 /// Sends `signal` to those of the command's processes that have not received it yet.
@@ -156,7 +152,7 @@ fn has_started_command(holder: Pid) -> bool {
 /// Each process must receive a signal only once, because a second one often aborts its clean-up.
 fn pass_on(signal: Signal, has_reached_group: bool, family: &Family) {
     let reached_group = if has_reached_group {
-        processes::group_of(getpid())
+        processes::own_group()
     } else {
         None
     };
