@@ -58,8 +58,13 @@ mod system {
             ));
         }
 
-        set_child_subreaper(Some(getpid()))?;
-        Ok(())
+        set_child_subreaper(Some(getpid())).map_err(|error| {
+            io::Error::other(format!(
+                "`run` needs PR_SET_CHILD_SUBREAPER to track the command's processes, but it was \
+                 refused: {error}; use a native build instead of an emulator such as qemu-user, \
+                 or allow prctl in the sandbox"
+            ))
+        })
     }
 
     /// Whether this process ignores `signal`.
