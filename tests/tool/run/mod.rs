@@ -298,6 +298,35 @@ fn a_job_that_cannot_renew_its_lease_says_what_was_wrong_with_the_nodes() {
 }
 
 #[test]
+fn a_job_that_an_outage_ends_names_restart_grace_only_if_that_caps_its_ttl() {
+    let servers = servers(1);
+    let proxy = Proxy::to(&servers[0]);
+    let script = "sleep 100 & trap 'echo TERM' TERM; echo ready; wait";
+    let start = |options| {
+        let options = format!("{options} --quiet --nodes {}", proxy.url());
+        ready(Job::run(&servers, &options, script))
+    };
+    let jobs = [
+        (start("below --ttl 10 --restart-grace 30"), false),
+        (start("without --ttl 10 --restart-grace 0"), false),
+        (start("at --ttl 10 --restart-grace 10"), true),
+        (start("above --ttl 30 --restart-grace 10"), true),
+    ];
+
+    proxy.block(true);
+    for (job, _) in &jobs {
+        assert_eq!(job.line(), "TERM");
+    }
+    proxy.block(false);
+
+    for (job, is_capped) in jobs {
+        let told = job.ends(70, &[]);
+        assert!(told.contains("--ttl"), "{told}");
+        assert_eq!(told.contains("--restart-grace"), is_capped, "{told}");
+    }
+}
+
+#[test]
 fn usr1_goes_to_the_command_alone_and_hup_to_all_its_processes() {
     let servers = servers(1);
     let script = "sleep 100 & trap 'echo USR1' USR1; trap 'exit 3' HUP; echo $!

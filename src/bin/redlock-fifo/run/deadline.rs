@@ -28,6 +28,7 @@ pub(super) struct Deadline<'a> {
     args: &'a RunArgs,
     /// The lease period.
     period: Duration,
+    restart_grace: Duration,
     started: Instant,
     /// No other client can get the lock before this time.
     closed_until: Instant,
@@ -47,6 +48,7 @@ impl<'a> Deadline<'a> {
         redlock: FifoRedlock,
         args: &'a RunArgs,
         period: Duration,
+        restart_grace: Duration,
     ) -> Self {
         let now = Instant::now();
         Self {
@@ -54,6 +56,7 @@ impl<'a> Deadline<'a> {
             redlock,
             args,
             period,
+            restart_grace,
             started: now,
             closed_until: now,
             ending: None,
@@ -133,7 +136,12 @@ impl<'a> Deadline<'a> {
 
         // A slow node may show another fault, or none while the client keeps its connection.
         if !reason.contains("--node-timeout") {
-            reason += "; if the servers or the network are slow, raise --node-timeout or --ttl";
+            reason += "; if the servers or the network are slow, raise --node-timeout";
+        }
+
+        reason += "; to survive a longer outage, raise --ttl";
+        if self.period == self.restart_grace {
+            reason += " and its cap, --restart-grace, which all clients must share";
         }
         ended(LOST, &reason)
     }

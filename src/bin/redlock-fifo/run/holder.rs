@@ -63,6 +63,7 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
         redlock: builder.connect_lazy()?,
         args,
         period: lease_period(args.ttl, nodes.restart_grace),
+        restart_grace: nodes.restart_grace,
     };
     let outcome = holder.run().await;
     holder.shut_down().await;
@@ -104,6 +105,7 @@ struct Holder<'a> {
     args: &'a RunArgs,
     /// The lease period.
     period: Duration,
+    restart_grace: Duration,
 }
 
 impl Holder<'_> {
@@ -255,7 +257,9 @@ impl Holder<'_> {
     /// Waits until all of the command's processes have ended, and ends them if the lease cannot
     /// cover them any longer. Returns the command's exit code.
     async fn supervise(&mut self, mut family: Family, guard: &LockGuard) -> Result<u8, Failure> {
-        let mut deadline = Deadline::new(guard, self.redlock.clone(), self.args, self.period);
+        let redlock = self.redlock.clone();
+        let mut deadline =
+            Deadline::new(guard, redlock, self.args, self.period, self.restart_grace);
         let mut leftovers = Leftovers::new();
 
         loop {
