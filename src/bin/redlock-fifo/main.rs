@@ -50,7 +50,7 @@ async fn carry_out(args: Args) -> Result<u8, Failure> {
         // `run` starts this program a second time, with `--wrapper`, to hold the lock.
         #[cfg(unix)]
         Action::Run(run) => match args.wrapper {
-            None => run::wrapper::wrap().await,
+            None => run::wrapper::wrap(run.single_child).await,
             Some(wrapper) => run::holder::hold(wrapper, nodes, &run).await,
         },
         Action::List { json } => list::list(&connect(nodes).await?, json).await,

@@ -145,12 +145,14 @@ fn orphans_are_adopted_and_reaped_while_the_command_runs() {
 
 #[test]
 fn all_processes_get_term_and_then_kill_when_the_program_is_killed() {
-    let servers = servers(1);
-    let Tree { job, workers, .. } = Tree::start(&servers, "r --ttl 4");
-    let next = successor(&servers, &workers);
-    send(job.pid(), Signal::KILL);
-    next.ends(0, &[]);
-    job.ends(-9, &workers.map(|_| "TERM"));
+    for options in ["r --ttl 4", "r --ttl 4 --single-child"] {
+        let servers = servers(1);
+        let Tree { job, workers, .. } = Tree::start(&servers, options);
+        let next = successor(&servers, &workers);
+        send(job.pid(), Signal::KILL);
+        next.ends(0, &[]);
+        job.ends(-9, &workers.map(|_| "TERM"));
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod family;
 mod job;
+mod single_child;
 mod terminal;
 
 use std::time::Duration;

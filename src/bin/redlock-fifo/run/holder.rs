@@ -23,7 +23,7 @@ use rustix::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    TICK,
+    RELAYS, TICK,
     deadline::Deadline,
     family::{self, Family},
     prepare,
@@ -52,7 +52,12 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     args.validate()?;
 
     let builder = nodes.builder()?.client_name(client_name(wrapper));
-    let signals = prepare()?;
+    let relay_requests = RELAYS.map(|(_, request)| request);
+    let signals = prepare(if args.single_child {
+        &relay_requests
+    } else {
+        &[]
+    })?;
     if !args.quiet {
         doctor::warn_of_disagreement(nodes).await;
     }
@@ -271,12 +276,13 @@ impl Holder<'_> {
             deadline.enforce(&family, self.is_orphaned()).await;
             leftovers.tend(&family);
 
-            // Only USR1 and USR2 are passed on here, because the wrapper itself sends the others to
-            // the command. Ctrl-C is noted, so that background jobs can be ended after the command.
+            // Only USR1 and USR2 are passed on unasked, because the wrapper decides who gets the
+            // others. Ctrl-C is noted, so that background jobs can be ended after the command.
             match self.next_signal().await {
                 Some(signal @ (Signal::USR1 | Signal::USR2)) => family.signal_child(signal),
                 Some(Signal::INT | Signal::QUIT) => leftovers.interrupted_at = Some(Instant::now()),
-                _ => {}
+                Some(other) => relay_if_requested(other, &family),
+                None => {}
             }
         }
 
@@ -325,6 +331,22 @@ impl Leftovers {
             self.notice_at = None;
             report_leftovers();
         }
+    }
+}
+
+/// If `received` is a request in [`RELAYS`], sends its signal to the command. If the command has
+/// ended, the signal goes to the processes that it has left.
+fn relay_if_requested(received: Signal, family: &Family) {
+    let Some(&(signal, _)) = RELAYS.iter().find(|(_, request)| *request == received) else {
+        return;
+    };
+
+    if family.code().is_none() {
+        family.signal_child(signal);
+        // A stopped command would not handle the signal.
+        family.signal_child(Signal::CONT);
+    } else {
+        family::signal(getpid(), signal, |_| true);
     }
 }
 

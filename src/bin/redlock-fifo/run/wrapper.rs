@@ -14,7 +14,7 @@ use signal_hook::low_level::emulate_default_handler;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    TICK,
+    RELAYS, TICK,
     family::{self, Family},
     prepare,
     processes::{self, Process},
@@ -30,15 +30,15 @@ const LATEST_SIGNAL: Duration = Duration::from_millis(250);
 
 /// Runs the holder, the second process that holds the lock, to its end, and returns its exit code.
 /// If the holder is killed, this also kills the command, whose lease nobody renews any more.
-pub(crate) async fn wrap() -> Result<u8, Failure> {
-    let mut signals = prepare()?;
+pub(crate) async fn wrap(single_child: bool) -> Result<u8, Failure> {
+    let mut signals = prepare(&[])?;
 
     // If a shell starts this program with `exec`, this process inherits the shell's children. They
     // are not the command's, and must not be killed with it.
     let strangers = family::descendants(getpid());
     let mut family = Family::of(spawn_holder()?);
 
-    let received = supervise(&mut family, &mut signals).await;
+    let received = supervise(&mut family, &mut signals, single_child).await;
     if family.killed_by().is_some() {
         kill_orphans(&mut family, &strangers).await;
     }
@@ -55,7 +55,7 @@ fn spawn_holder() -> io::Result<Child> {
 
 /// Passes signals on, and keeps the holder running, until it has ended. Returns those signals,
 /// because they may explain how the holder has ended.
-async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
+async fn supervise(family: &mut Family, signals: &mut Signals, single_child: bool) -> Vec<Signal> {
     // The witness is a `cat` whose death shows that a signal went to the whole process group, so
     // that it need not be sent there again. It starts after the holder, so any such signal has
     // reached the holder too.
@@ -92,7 +92,11 @@ async fn supervise(family: &mut Family, signals: &mut Signals) -> Vec<Signal> {
         // The holder may start the command before it sees a signal, so the signal waits for that.
         if !pending.is_empty() && has_started_command(family.child()) {
             for (signal, has_reached_group) in pending.drain(..) {
-                pass_on(signal, has_reached_group, family);
+                if single_child && !has_reached_group {
+                    request_relay(signal, family);
+                } else {
+                    pass_on(signal, has_reached_group, family);
+                }
             }
         }
 
@@ -144,6 +148,13 @@ fn is_for_command_alone(signal: Signal) -> bool {
 /// descendant proves less, because it may be a failed attempt to start a script that lacks `#!`.
 fn has_started_command(holder: Pid) -> bool {
     test_kill_process_group(holder).is_ok()
+}
+
+/// Asks the holder to pass `signal` on.
+fn request_relay(signal: Signal, family: &Family) {
+    if let Some(&(_, request)) = RELAYS.iter().find(|(relayed, _)| *relayed == signal) {
+        family.signal_child(request);
+    }
 }
 
 /// Sends `signal` to those of the command's processes that have not received it yet.
@@ -314,7 +325,8 @@ mod tests {
         sender.send(Signal::TERM).unwrap();
 
         let mut family = Family::of(holder);
-        soon("the command ends", supervise(&mut family, &mut signals)).await;
+        let supervision = supervise(&mut family, &mut signals, false);
+        soon("the command ends", supervision).await;
         assert_eq!(family.code(), Some(0));
     }
 }
