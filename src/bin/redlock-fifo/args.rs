@@ -279,7 +279,7 @@ Signals:
   With --single-child, HUP, INT, QUIT and TERM go to the command alone too. If the command has already ended, they go to the processes that it left. A signal to the whole job still reaches all processes.
 
 When the command is ended:
-  If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM, even with --single-child. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once.
+  If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM, even with --single-child. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once. A ttl above --restart-grace counts as --restart-grace here.
 
 What is not covered:
   A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, or the survivor cannot open files, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). A program that keeps forking and exiting might escape too. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
@@ -361,7 +361,8 @@ pub(crate) struct RunArgs {
     /// A text that `list`, `show` and `top` display with this request
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// How long the lock stays taken if this machine fails
+    /// How long the lock stays taken if this machine fails. The command is sure to survive an outage
+    /// of only about a third of this, or of --restart-grace if that is less
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10s")]
     pub(crate) ttl: Duration,
     /// Run this text with $SHELL -c instead of COMMAND; only with a single NAME
