@@ -74,9 +74,9 @@
 //! - Set `maxmemory-policy noeviction`, or a full server can drop a lock that is held.
 //! - A lock's name is its Redis key. If the server holds other data, set
 //!   [`key_prefix`](Builder::key_prefix).
-//! - A server that has just started grants no lock for 30 to 43 s, unless all servers are on
-//!   `localhost`, without replicas, sentinels or a cluster. After a failover, locks usually pause
-//!   for a second or two.
+//! - A server that has just started grants no lock for 30 to 43 s. A new client skips that wait if
+//!   all servers are on `localhost`, without replicas, sentinels or a cluster. After a failover,
+//!   locks usually pause for a second or two.
 //!
 //! [Deploying](docs::deploying) has a checklist for each set-up, and the cost of each event.
 //!

@@ -100,6 +100,9 @@ impl LockGuard {
     /// Tokens keep rising across restarts and failovers, under the
     /// [assumptions](crate::docs::guarantees#assumptions), but they are not consecutive.
     ///
+    /// In a Lua script, store the token as the string that you passed in, and use `tonumber` only to
+    /// compare it. `tostring` and `cjson.encode` round its 16 digits to 14.
+    ///
     /// [Readers](crate::LockRequest::shared) hold a lock together, so a store should refuse a
     /// reader only if its token is below that of a writer. The same goes for permits: a store must
     /// not refuse one for its lower token.
