@@ -345,15 +345,15 @@ fn usr1_goes_to_the_command_alone_and_hup_to_all_its_processes() {
 #[test]
 fn a_stopped_command_still_gets_term() {
     let servers = servers(1);
-    let job = Job::run(
-        &servers,
-        "r",
-        "trap 'exit 3' TERM; echo $$; kill -STOP $$; read _",
-    );
-    let command = job.process();
-    until("the command is stopped", || is_stopped(command));
-    send(job.pid(), Signal::TERM);
-    job.ends(3, &[]);
+    let script = "trap 'exit 3' TERM; echo $$; kill -STOP $$; read _";
+
+    for options in ["r", "r --single-child"] {
+        let job = Job::run(&servers, options, script);
+        let command = job.process();
+        until("the command is stopped", || is_stopped(command));
+        send(job.pid(), Signal::TERM);
+        job.ends(3, &[]);
+    }
 }
 
 #[test]

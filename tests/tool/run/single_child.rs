@@ -4,7 +4,7 @@ use rustix::process::{Signal, kill_process_group};
 use test_support::servers;
 
 use super::{
-    job::{Job, exists, is_stopped, send, successor, until},
+    job::{Job, exists, send, successor, until},
     ready,
 };
 
@@ -61,16 +61,4 @@ fn a_signal_goes_to_the_processes_that_the_command_has_left() {
 
     send(job.pid(), Signal::TERM);
     job.ends(0, &[]);
-}
-
-#[test]
-fn a_stopped_command_still_gets_term() {
-    let servers = servers(1);
-    let script = "trap 'exit 3' TERM; echo $$; kill -STOP $$; read _";
-    let job = Job::run(&servers, OPTIONS, script);
-    let command = job.process();
-    until("the command is stopped", || is_stopped(command));
-
-    send(job.pid(), Signal::TERM);
-    job.ends(3, &[]);
 }

@@ -52,12 +52,7 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     args.validate()?;
 
     let builder = nodes.builder()?.client_name(client_name(wrapper));
-    let relay_requests = RELAYS.map(|(_, request)| request);
-    let signals = prepare(if args.single_child {
-        &relay_requests
-    } else {
-        &[]
-    })?;
+    let signals = prepare(args.single_child)?;
     if !args.quiet {
         doctor::warn_of_disagreement(nodes).await;
     }
@@ -276,8 +271,8 @@ impl Holder<'_> {
             deadline.enforce(&family, self.is_orphaned()).await;
             leftovers.tend(&family);
 
-            // Only USR1 and USR2 are passed on unasked, because the wrapper decides who gets the
-            // others. Ctrl-C is noted, so that background jobs can be ended after the command.
+            // The wrapper decides who gets every signal but USR1 and USR2. Ctrl-C is noted, so that
+            // background jobs can be ended after the command.
             match self.next_signal().await {
                 Some(signal @ (Signal::USR1 | Signal::USR2)) => family.signal_child(signal),
                 Some(Signal::INT | Signal::QUIT) => leftovers.interrupted_at = Some(Instant::now()),

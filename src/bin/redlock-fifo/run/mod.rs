@@ -38,9 +38,9 @@ const FORWARDED: [Signal; 6] = [
     Signal::USR2,
 ];
 
-/// With `--single-child`, the holder passes on the first signal of a pair when the wrapper sends it
-/// the second, which nothing else uses. Only the holder knows which process is the command, but
-/// only the wrapper knows whether the command has received the signal already.
+/// Pairs of a signal and the otherwise unused signal that asks the holder to pass it on, for
+/// `--single-child`. Only the holder knows which process is the command, but only the wrapper knows
+/// whether the command has received the signal already.
 const RELAYS: [(Signal, Signal); 4] = [
     (Signal::HUP, Signal::ALARM),
     (Signal::INT, Signal::VTALARM),
@@ -51,14 +51,17 @@ const RELAYS: [(Signal, Signal); 4] = [
 /// How often each process checks the other, and the holder checks the lease.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Makes this process adopt orphans, and catches the signals that concern `run`, and `others`. A
-/// forwarded signal that is ignored, as under nohup(1), stays ignored, so that the command inherits
-/// that.
-fn prepare(others: &[Signal]) -> io::Result<Signals> {
+/// Makes this process adopt orphans, and catches the signals that concern `run`. A signal that is
+/// ignored, as under nohup(1), stays ignored, so that the command inherits that. With `is_relay`,
+/// the requests in [`RELAYS`] are always caught.
+fn prepare(is_relay: bool) -> io::Result<Signals> {
     processes::adopt_orphans()?;
 
-    let heeded = FORWARDED
-        .into_iter()
-        .filter(|signal| !processes::is_ignored(*signal));
-    signals::catch(heeded.chain([Signal::CHILD]).chain(others.iter().copied()))
+    let mut heeded = FORWARDED.to_vec();
+    heeded.retain(|signal| !processes::is_ignored(*signal));
+    heeded.push(Signal::CHILD);
+    if is_relay {
+        heeded.extend(RELAYS.map(|(_, request)| request));
+    }
+    signals::catch(heeded)
 }

@@ -31,7 +31,7 @@ const LATEST_SIGNAL: Duration = Duration::from_millis(250);
 /// Runs the holder, the second process that holds the lock, to its end, and returns its exit code.
 /// If the holder is killed, this also kills the command, whose lease nobody renews any more.
 pub(crate) async fn wrap(single_child: bool) -> Result<u8, Failure> {
-    let mut signals = prepare(&[])?;
+    let mut signals = prepare(false)?;
 
     // If a shell starts this program with `exec`, this process inherits the shell's children. They
     // are not the command's, and must not be killed with it.
@@ -78,10 +78,7 @@ async fn supervise(family: &mut Family, signals: &mut Signals, single_child: boo
                         family.signal_child(signal);
                     }
                 }
-                if pending
-                    .iter()
-                    .any(|&(_, has_reached_group)| has_reached_group)
-                {
+                if pending.iter().any(|&(_, to_group)| to_group) {
                     hurry_holder(family);
                 }
                 received.extend(burst);
@@ -133,8 +130,9 @@ fn interrupt_holder(signal: Signal, family: &Family) {
     }
 }
 
-/// Cuts the holder's shutdown short, as any further signal does. This is always TERM, which cannot
-/// merge with the INT of Ctrl-C, and which the holder disregards while the command runs.
+/// Cuts the holder's shutdown short with a second signal, because a user who signals the whole job
+/// expects the prompt back. TERM cannot merge with Ctrl-C's INT, and the holder disregards it while
+/// the command runs.
 fn hurry_holder(family: &Family) {
     family.signal_child(Signal::TERM);
 }
