@@ -62,3 +62,15 @@ fn a_signal_goes_to_the_processes_that_the_command_has_left() {
     send(job.pid(), Signal::TERM);
     job.ends(0, &[]);
 }
+
+#[test]
+fn a_script_without_a_shebang_gets_the_signal_itself() {
+    let servers = servers(1);
+    let line = r#"file=$(mktemp); echo "$SCRIPT" >"$file"; chmod +x "$file"
+        exec redlock-fifo run r --single-child -- "$file""#;
+    let script = r#"rm "$0"; echo ready; exec sleep 100"#;
+    let job = ready(Job::shell(&servers, line, script));
+
+    send(job.pid(), Signal::TERM);
+    job.ends(128 + 15, &[]);
+}

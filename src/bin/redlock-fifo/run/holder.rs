@@ -354,7 +354,7 @@ fn spawn_like_a_shell(words: &[OsString], token: &str) -> io::Result<Child> {
         // Shells run a file that has no `#!` line as a script.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
             let mut shell = Command::new("/bin/sh");
-            shell.args(["-c", r#""$0" "$@""#]).args(words);
+            shell.args(["-c", r#"exec "$0" "$@""#]).args(words);
             shell.env("FENCING_TOKEN", token).spawn()
         }
         outcome => outcome,
