@@ -276,10 +276,12 @@ A hung job or a leftover agent, such as gpg-agent, keeps the lock until --max-ho
 Signals:
   HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. If any process handles a signal, those that start at that moment can miss it. The command itself can miss a signal that is sent to the whole job in the instant before it starts. Ctrl-Z stops the command, and the lock stays held.
 
-  With --single-child, HUP, INT, QUIT and TERM go to the command alone too. If the command has already ended, they go to the processes that it left. A signal to the whole job still reaches all processes.
+  With --single-child, all six signals go to the command alone. Once it has ended, HUP, INT, QUIT and TERM go to the processes that it left. A signal to the whole job still reaches all processes, so use timeout with --foreground.
+
+  If Redis does not reply, redlock-fifo can take 25 s to exit. Another signal cuts that to about 3 s.
 
 When the command is ended:
-  If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM, even with --single-child. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once. A ttl above --restart-grace counts as --restart-grace here.
+  If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM, even with --single-child. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once. Here, --restart-grace caps the ttl unless it is 0.
 
 What is not covered:
   A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, or the survivor cannot open files, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). A program that keeps forking and exiting might escape too. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
@@ -355,7 +357,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) max_hold: Option<Duration>,
     /// Pass signals on to the command alone, for a program that stops its own workers, such as
-    /// Celery or Terraform. A script must start that program with `exec`
+    /// Celery or Terraform. A script or -c must start that program with `exec`
     #[arg(long)]
     pub(crate) single_child: bool,
     /// A text that `list`, `show` and `top` display with this request
