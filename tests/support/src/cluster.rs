@@ -129,6 +129,13 @@ impl Cluster {
                 .filter(|member| member.port() != shard.primary.port())
         };
 
+        // Redis 6.0 spreads the news of a moved hash slot only by gossip. A replica that is elected
+        // without that news leaves the hash slot with the dead primary for good.
+        until("the replica knows its primary's hash slots", || {
+            slots_of(&shard.primary, &shard.replica) == slots_of(&shard.primary, &shard.primary)
+        })
+        .await;
+
         set(&shard.replica, "cluster-replica-no-failover", "no");
         shard.primary.kill();
         for member in survivors() {
@@ -197,6 +204,17 @@ fn hash_slot(member: &Server, key: &str) -> usize {
         .number(&["CLUSTER", "KEYSLOT", key])
         .try_into()
         .unwrap()
+}
+
+/// The ranges of hash slots that `owner` has, as far as `observer` knows.
+fn slots_of(owner: &Server, observer: &Server) -> Vec<String> {
+    const FIELDS_BEFORE_SLOTS: usize = 8;
+
+    let owner = id(owner);
+    let nodes = nodes(observer);
+    let line = nodes.lines().find(|line| line.starts_with(&owner)).unwrap();
+    let ranges = line.split(' ').skip(FIELDS_BEFORE_SLOTS);
+    ranges.map(str::to_owned).collect()
 }
 
 fn id(member: &Server) -> String {
