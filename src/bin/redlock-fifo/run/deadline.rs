@@ -47,7 +47,6 @@ impl<'a> Deadline<'a> {
         guard: &'a LockGuard,
         redlock: FifoRedlock,
         args: &'a RunArgs,
-        period: Duration,
         restart_grace: Duration,
     ) -> Self {
         let now = Instant::now();
@@ -55,7 +54,7 @@ impl<'a> Deadline<'a> {
             guard,
             redlock,
             args,
-            period,
+            period: lease_period(args.ttl, restart_grace),
             restart_grace,
             started: now,
             closed_until: now,
@@ -190,6 +189,15 @@ impl<'a> Deadline<'a> {
             }
         }
         false
+    }
+}
+
+/// How long a lease lasts after a renewal: the ttl, at most `restart_grace` unless that is zero.
+pub(super) fn lease_period(ttl: Duration, restart_grace: Duration) -> Duration {
+    if restart_grace.is_zero() {
+        ttl
+    } else {
+        ttl.min(restart_grace)
     }
 }
 

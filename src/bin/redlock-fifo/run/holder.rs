@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     RELAYS, TICK,
-    deadline::Deadline,
+    deadline::{Deadline, lease_period},
     family::{self, Family},
     prepare,
 };
@@ -62,7 +62,6 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
         signals,
         redlock: builder.connect_lazy()?,
         args,
-        period: lease_period(args.ttl, nodes.restart_grace),
         restart_grace: nodes.restart_grace,
     };
     let outcome = holder.run().await;
@@ -89,22 +88,11 @@ fn client_name(wrapper: i32) -> String {
     format!("{host}:{wrapper}")
 }
 
-/// How long a lease lasts after a renewal: the ttl, at most `restart_grace` unless that is zero.
-fn lease_period(ttl: Duration, restart_grace: Duration) -> Duration {
-    if restart_grace.is_zero() {
-        ttl
-    } else {
-        ttl.min(restart_grace)
-    }
-}
-
 struct Holder<'a> {
     wrapper: Option<Pid>,
     signals: Signals,
     redlock: FifoRedlock,
     args: &'a RunArgs,
-    /// The lease period.
-    period: Duration,
     restart_grace: Duration,
 }
 
@@ -234,7 +222,8 @@ impl Holder<'_> {
     /// Waits for a signal, but only for one tick.
     async fn next_signal(&mut self) -> Option<Signal> {
         // A short lease needs shorter ticks; see `Deadline::enforce`.
-        let tick = TICK.min(self.period / 50);
+        let period = lease_period(self.args.ttl, self.restart_grace);
+        let tick = TICK.min(period / 50);
         let caught = timeout(tick, self.signals.recv()).await;
         caught.ok().flatten()
     }
@@ -258,8 +247,7 @@ impl Holder<'_> {
     /// cover them any longer. Returns the command's exit code.
     async fn supervise(&mut self, mut family: Family, guard: &LockGuard) -> Result<u8, Failure> {
         let redlock = self.redlock.clone();
-        let mut deadline =
-            Deadline::new(guard, redlock, self.args, self.period, self.restart_grace);
+        let mut deadline = Deadline::new(guard, redlock, self.args, self.restart_grace);
         let mut leftovers = Leftovers::new();
 
         loop {
