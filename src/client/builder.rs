@@ -97,7 +97,8 @@ impl Builder {
 
     /// Adds a node that is reached through your own `ConnectionManager`, of the version of
     /// [`redis`] that this crate re-exports. Prefer
-    /// [`nodes`](Self::nodes) if you have a URL.
+    /// [`nodes`](Self::nodes) if you have a URL. For TLS, turn on a feature of redis-rs yourself, such
+    /// as `tokio-rustls-comp`; this crate's TLS features and settings do not apply to a manager.
     ///
     /// Every safety promise holds for such a node, if its server never has a replica. A manager
     /// reconnects silently, so the client sends `INFO server` with each call to detect a restart.

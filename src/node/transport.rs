@@ -404,9 +404,13 @@ async fn open_stream(
     resolved: &[SocketAddr],
     context: &Context,
 ) -> Result<io::Result<Box<dyn Stream>>, Cause> {
-    #[cfg(feature = "tls")]
     if address.is_encrypted() {
+        #[cfg(feature = "tls")]
         return tls::connect(address, resolved, context).await;
+
+        // The URL's parser refuses this too, but no mistake there may expose a password.
+        #[cfg(not(feature = "tls"))]
+        return Err(error::unsupported(super::url::NO_TLS_FEATURE));
     }
 
     let is_unix_socket = address.host().is_none();

@@ -24,6 +24,10 @@ const SENTINEL_PARAMETERS: &[&str] = &[
     "sentinel_count",
 ];
 
+/// Why a build without the feature `tls` refuses a URL.
+pub(super) const NO_TLS_FEATURE: &str =
+    "TLS requires the feature `tls-ring` or `tls-aws-lc-rs` of redlock-fifo";
+
 /// A node as the user specified it, which determines how its server is found.
 #[derive(Clone)]
 pub(crate) enum Target {
@@ -312,7 +316,7 @@ impl ServerUrl<'_> {
     /// Refuses a URL of which a part would be ignored, or could reveal a password. It may have
     /// these `parameters`, unless it is that of a socket.
     fn check(&self, parameters: &[&str]) -> Result<(), &'static str> {
-        if matches!(self.scheme, "rediss" | "valkeys") {
+        if self.is_encrypted() {
             self.check_tls()?;
         }
         self.check_location()?;
@@ -327,6 +331,10 @@ impl ServerUrl<'_> {
             return Err("the login of a socket belongs in the parameters `user` and `pass`");
         }
         self.check_parameters(SOCKET_PARAMETERS)
+    }
+
+    fn is_encrypted(&self) -> bool {
+        matches!(self.scheme, "rediss" | "valkeys")
     }
 
     fn is_socket(&self) -> bool {
@@ -345,7 +353,7 @@ impl ServerUrl<'_> {
             return Err("it has a fragment");
         }
         if !cfg!(feature = "tls") {
-            return Err("TLS requires the feature `tls-ring` or `tls-aws-lc-rs` of redlock-fifo");
+            return Err(NO_TLS_FEATURE);
         }
         Ok(())
     }
@@ -451,7 +459,7 @@ impl Address {
 
     /// Parses a URL that may have these `parameters`, unless it is that of a socket.
     fn parse_with(url: &str, parameters: &[&str]) -> Result<Self, &'static str> {
-        let url = parse_redis_url(url).ok_or_else(|| unparsable(url))?;
+        let mut url = parse_redis_url(url).ok_or_else(|| unparsable(url))?;
 
         // Node.js clients need `family=0` to try both IPv4 and IPv6, which this one always does.
         let pairs = url
@@ -469,10 +477,20 @@ impl Address {
         parts.check(parameters)?;
         let has_protocol = parts.keys.iter().any(|key| key == "protocol");
 
+        // redis-rs reads a TLS URL only with a TLS feature of its own, which this crate leaves off.
+        let is_encrypted = parts.is_encrypted();
+        if is_encrypted {
+            url.set_scheme("redis")
+                .map_err(|()| "its scheme could not be parsed")?;
+        }
+
         // redis-rs's own message may quote the URL, so it is not passed on.
-        let Ok(info) = url.into_connection_info() else {
+        let Ok(mut info) = url.into_connection_info() else {
             return Err("its host, database, protocol or credentials could not be parsed");
         };
+        if is_encrypted {
+            info = with_tls(info)?;
+        }
 
         // redis-rs defaults to RESP2, which cannot carry pushes.
         let mut settings = info.redis_settings().clone();
@@ -664,6 +682,19 @@ impl fmt::Debug for Address {
     }
 }
 
+/// The same server and login, but over TLS.
+fn with_tls(info: ConnectionInfo) -> Result<ConnectionInfo, &'static str> {
+    let ConnectionAddr::Tcp(host, port) = info.addr().clone() else {
+        return Err("it has no host");
+    };
+    Ok(info.set_addr(ConnectionAddr::TcpTls {
+        host,
+        port,
+        insecure: false,
+        tls_params: None,
+    }))
+}
+
 /// The host and port, or the socket, in a canonical form. Two spellings of one server give the same
 /// text.
 fn server_of(addr: &ConnectionAddr) -> String {
@@ -728,13 +759,33 @@ mod tests {
     }
 
     #[test]
+    #[cfg(feature = "tls")]
+    fn every_server_behind_a_tls_url_is_encrypted() {
+        for scheme in ["rediss", "valkeys", "REDISS"] {
+            for rest in ["://a", "+sentinel://a,[::1]/one", "+cluster://a,[::1]"] {
+                let url = format!("{scheme}{rest}");
+                let addresses = match parse(&url).expect(&url) {
+                    Target::Sentinel {
+                        sentinels, login, ..
+                    } => [sentinels, vec![*login]].concat(),
+                    target => target.seeds().to_vec(),
+                };
+
+                for listed in addresses {
+                    let announced = listed.at("10.0.0.1", 7000).expect("an address");
+                    assert!(listed.is_encrypted(), "{url}");
+                    assert!(announced.certified_as(Some("a")).is_encrypted(), "{url}");
+                }
+                assert!(parse(&format!("{url}#insecure")).is_err(), "{url}");
+            }
+        }
+    }
+
+    #[test]
     fn unsupported_tls_options_are_explained() {
         let reason = |url| Address::parse(url).expect_err(url);
         assert!(reason("rediss://a#insecure").contains("tls_ca_pem"));
         assert!(reason("valkeys://a#x").contains("fragment"));
-        if cfg!(not(feature = "tls")) {
-            assert!(reason("rediss://a").contains("the feature `tls-ring`"));
-        }
     }
 
     #[test]
