@@ -135,6 +135,11 @@ impl CongestionWindow {
         if has_succeeded {
             let rtt = sample.rtt();
             self.base_rtt = Some(self.base_rtt.map_or(rtt, |base_rtt| base_rtt.min(rtt)));
+
+            // A stall is one blip, so its failures must not add to the late reply that ends it.
+            if self.is_in_outage(sample) {
+                self.slow_at = None;
+            }
             self.failing_session = None;
         }
 
@@ -152,16 +157,20 @@ impl CongestionWindow {
         delay >= MIN_DELAY && delay > scaled(headroom, SLOW_FRACTION)
     }
 
+    /// Whether a call follows a failure on its session, and the node was not congested before.
+    fn is_in_outage(&self, sample: Sample) -> bool {
+        let is_congested = self.congested_since(sample.ended_at).is_some();
+        !is_congested && self.failing_session == Some(sample.session_id)
+    }
+
     /// Whether a slow call shows nothing beyond the last one that was counted.
     fn is_repeat(&self, sample: Sample) -> bool {
         let Some(slow_at) = self.slow_at else {
             return false;
         };
 
-        // Consecutive failures on one session are an outage, unless the node was congested before.
-        // Sending less would not end it, and the waiters need the whole window to return (F2).
-        let is_congested = self.congested_since(sample.ended_at).is_some();
-        if !is_congested && self.failing_session == Some(sample.session_id) {
+        // Sending less would not end an outage, and waiters need the whole window to return (F2).
+        if self.is_in_outage(sample) {
             let may_be_silent = sample.sent_at < slow_at.plus(sample.timeout * SILENT_TIMEOUTS);
             return sample.outcome == Outcome::Failed || may_be_silent;
         }
@@ -321,6 +330,36 @@ mod tests {
         }
         assert_eq!(sender.time_out(), 100);
         assert_eq!(sender.time_out(), 50);
+    }
+
+    #[test]
+    fn a_stall_is_one_blip_even_if_it_ends_with_a_late_reply() {
+        for timeout in [500, 2000] {
+            for timeouts in 0..=3 {
+                let mut sender = Sender::with_base_rtt(1);
+                sender.timeout = Duration::from_millis(timeout);
+                for _ in 0..timeouts {
+                    sender.call(timeout, Outcome::TimedOut);
+                }
+
+                let size = sender.reply_after(timeout * 9 / 10);
+                assert_eq!(size, UNLIMITED, "{timeouts} timeouts of {timeout} ms");
+            }
+        }
+    }
+
+    #[test]
+    fn l1_lasting_slowness_after_a_timeout_cuts_the_window() {
+        for outcome in [Outcome::Succeeded, Outcome::TimedOut] {
+            let mut sender = Sender::with_base_rtt(1);
+            sender.time_out();
+            sender.reply_after(400);
+            assert_eq!(sender.call(500, outcome), 100, "{outcome:?}");
+
+            // On a congested node, the late reply after a timeout counts too.
+            assert_eq!(sender.time_out(), 50);
+            assert_eq!(sender.reply_after(400), 25);
+        }
     }
 
     #[test]

@@ -401,6 +401,36 @@ async fn a_blip_neither_slows_the_next_burst_nor_causes_a_warning() {
     assert_eq!(warnings(&listener), 0);
 }
 
+/// Stalls an idle server for `duration`, while 120 requests arrive in that many `groups`.
+async fn expect_one_blip(node_timeout: Duration, duration: Duration, groups: u32) {
+    println!("a stall of {duration:?}, a timeout of {node_timeout:?}, {groups} groups");
+    seed_uuids(0);
+    let round_trip = millis(50);
+    let memory = MemoryDeployment::new(1);
+    set_round_trip(&memory, round_trip);
+    let builder = FifoRedlock::builder().memory(&memory);
+    let client = &builder.node_timeout(node_timeout).connect().await.unwrap();
+    let _first = client.lock("first", secs(30)).await.unwrap();
+
+    let arrivals = (0..groups).map(|group| async move {
+        sleep(duration * group / groups).await;
+        lock_many(client, &format!("{group}:"), 120 / groups as usize).await
+    });
+    let _guards = tokio::join!(biased; stall(&memory, duration), join_all(arrivals));
+    expect_fast_burst(client, round_trip).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_stall_with_many_open_requests_does_not_slow_the_next_burst() {
+    for node_timeout in [millis(500), secs(2)] {
+        for quarters in 3..=12 {
+            for groups in [1, 60] {
+                expect_one_blip(node_timeout, node_timeout * quarters / 4, groups).await;
+            }
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn f2_a_round_trip_that_rises_for_good_costs_no_place_and_soon_no_speed() {
     let (listener, _guard) = Listener::listen();
