@@ -309,18 +309,35 @@ async fn l6_the_polls_of_many_waiters_cost_no_lease() {
     assert!(leader.is_held());
 }
 
-#[tokio::test(start_paused = true)]
-async fn l1_a_try_does_not_wait_for_a_burst_on_other_names() {
-    let memory = MemoryDeployment::new(1);
-    let [client] = connect(&memory).await;
-    slow_down(&memory, MICROS_PER_COMMAND);
+/// Slows the servers down, and gives `client` a backlog of new requests that lasts for seconds.
+async fn start_slow_burst(memory: &MemoryDeployment, client: &FifoRedlock) {
+    slow_down(memory, MICROS_PER_COMMAND);
     for number in 0..3000 {
         tokio::spawn(client.lock(format!("r{number}"), TTL));
     }
     sleep(secs(2)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_try_does_not_wait_for_a_burst_on_other_names() {
+    let memory = MemoryDeployment::new(1);
+    let [client] = connect(&memory).await;
+    start_slow_burst(&memory, &client).await;
 
     let start = Instant::now();
     let _guard = client.try_lock("free", TTL).await.unwrap();
+    assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn r13_a_release_does_not_wait_for_a_burst_on_other_names() {
+    let memory = MemoryDeployment::new(1);
+    let [client] = connect(&memory).await;
+    let guard = client.lock("held", TTL).await.unwrap();
+    start_slow_burst(&memory, &client).await;
+
+    let start = Instant::now();
+    guard.release().await.unwrap();
     assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
 }
 
