@@ -3,7 +3,7 @@
 //! `cargo run --example service` starts it on nodes in memory. [`settings`] lists the environment
 //! variables, among them the URL of your Redis.
 //!
-//! - [`routes`] takes a lock per account around a payment, and answers `/healthz`.
+//! - [`routes`] takes a lock per account around a payment, sheds load, and answers `/healthz`.
 //! - [`store`] is the database, which checks fencing tokens.
 //! - [`jobs`] has a leader, and a job that one replica runs at each tick.
 //! - This file starts them, and shuts them down in order.
@@ -18,6 +18,7 @@ use std::{io, sync::Arc};
 use redlock_fifo::FifoRedlock;
 use tokio::{
     net::TcpListener,
+    sync::Semaphore,
     time::{Instant, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -31,6 +32,8 @@ struct App {
     redlock: FifoRedlock,
     store: Store,
     settings: Arc<Settings>,
+    /// Has a permit for each request that may wait for its account. The jobs need none.
+    waiting_room: Arc<Semaphore>,
     /// Cancelled when the process has been asked to stop.
     stopping: CancellationToken,
 }
@@ -51,6 +54,7 @@ async fn main() -> anyhow::Result<()> {
         // This does not wait for Redis, so the service also starts during an outage.
         redlock: settings::lock_builder()?.connect_lazy()?,
         store,
+        waiting_room: Arc::new(Semaphore::new(settings.max_waiting)),
         settings: Arc::new(settings),
         stopping: CancellationToken::new(),
     };

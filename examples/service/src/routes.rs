@@ -9,13 +9,14 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use redlock_fifo::Lease;
+use redlock_fifo::{ErrorKind, Lease, LockGuard};
 use tokio::time::sleep;
 use tracing::{error, warn};
 
 use crate::{App, store::Store};
 
-/// How long a request waits for its account. This outlasts an ordinary failover.
+/// How long a request waits for its account. This outlasts an ordinary failover. Keep it below your
+/// callers' timeout, less the payment's time, or the queue serves those who are about to hang up.
 const LONGEST_WAIT: Duration = Duration::from_secs(15);
 
 pub fn router(app: App) -> Router {
@@ -30,20 +31,10 @@ async fn top_up(
     State(app): State<App>,
     Path((account, cents)): Path<(u32, u32)>,
 ) -> Result<String, Failure> {
-    let name = format!("account:{account}");
-    let request = app.redlock.lock(name, app.settings.lock_ttl);
-
-    // Dropping the request gives up its place in the queue. That also happens if the caller hangs
-    // up, because axum then drops this whole future.
+    // Dropping the wait frees its permit and its place in the queue. That also happens if the
+    // caller hangs up, because axum then drops this whole future.
     let guard = tokio::select! {
-        outcome = request.wait_timeout(LONGEST_WAIT) => match outcome {
-            Ok(guard) => guard,
-            Err(error) if error.is_busy() => return Err(Failure::Busy),
-            Err(error) => {
-                warn!(%error, "no lock");
-                return Err(Failure::NotStarted);
-            }
-        },
+        outcome = lock_account(&app, account) => outcome?,
         () = no_time_left(&app) => return Err(Failure::NotStarted),
     };
 
@@ -56,6 +47,22 @@ async fn top_up(
     let paid = finished.map_err(|_lost| Failure::Unfinished)?;
     let balance = paid?;
     Ok(format!("{balance}\n"))
+}
+
+/// Waits for the account's lock, unless too many requests wait already. Without that limit, the
+/// backlog of an outage can keep Redis overloaded for good.
+async fn lock_account(app: &App, account: u32) -> Result<LockGuard, Failure> {
+    let Ok(_permit) = app.waiting_room.try_acquire() else {
+        return Err(Failure::Overloaded);
+    };
+
+    let name = format!("account:{account}");
+    let request = app.redlock.lock(name, app.settings.lock_ttl);
+    let request = request.wait_timeout(LONGEST_WAIT);
+
+    // `enqueue` fails behind `fifo_queue_length` waiters, which leaves room for other accounts.
+    let mut ticket = request.enqueue().await.map_err(Failure::no_lock)?;
+    ticket.acquire().await.map_err(Failure::no_lock)
 }
 
 /// Completes when this replica is stopping, and could soon no longer finish a payment.
@@ -125,15 +132,35 @@ async fn charge_card(cents: u32) -> Result<(), Failure> {
 /// they go only to the log.
 enum Failure {
     Busy,
+    Overloaded,
     NotStarted,
     Declined,
     Unfinished,
+}
+
+impl Failure {
+    /// The failure of a request that has not got its lock.
+    fn no_lock(error: redlock_fifo::Error) -> Self {
+        match error.kind() {
+            // The pause after a restart fills queues too, so the account may not be busy at all.
+            ErrorKind::QueueFull { .. } => Self::Overloaded,
+            _ if error.is_busy() => Self::Busy,
+            _ => {
+                warn!(%error, "no lock");
+                Self::NotStarted
+            }
+        }
+    }
 }
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let response = match self {
             Self::Busy => (StatusCode::CONFLICT, "the account is busy; try again\n"),
+            Self::Overloaded => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "too many requests are waiting; try again\n",
+            ),
             Self::NotStarted => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 "nothing was done; try again\n",
@@ -150,7 +177,8 @@ impl IntoResponse for Failure {
 
 /// Says whether locks can be had now. The body names your servers, so keep this route internal.
 ///
-/// Never use this as a liveness probe: a restart of the service does not bring Redis back.
+/// Use it for alerts, and as a readiness probe only if every route needs a lock. Never use it as a
+/// liveness probe: a restart of the service does not bring Redis back.
 async fn healthz(State(app): State<App>) -> (StatusCode, String) {
     let health = app.redlock.health();
     let status = if health.is_ready() {

@@ -6,15 +6,19 @@
 //! | `LOCK_RESTART_GRACE` | `30s` | set `0s` in CI and Compose, or a new Redis grants no lock for 30 s |
 //! | other `LOCK_…` | | the other keys of `redlock_fifo::Config`, such as `LOCK_PASSWORD` |
 //! | `TTL` | `10s` | how long a crashed replica blocks an account; set `30s` to keep the leader through a crash of Redis |
+//! | `MAX_WAITING` | `200` | how many requests may wait for a lock in this replica; further ones get 503 |
 //! | `LISTEN` | `127.0.0.1:3000` | the address to serve on |
 //! | `DATABASE` | in memory | an SQLite file, which all replicas must share |
 //! | `TICK` | `60s` | the interval between two reports |
 //! | `SHUTDOWN_TIMEOUT` | `9s` | fits into Compose's 10 s; on Kubernetes, set `25s` |
 //!
-//! Also raise `SHUTDOWN_TIMEOUT` to `25s`, and Compose's `stop_grace_period` above that, if Redis has
+//! Size `MAX_WAITING` by the manual's "How many requests may wait", in "Deploying". Keep
+//! `LOCK_FIFO_QUEUE_LENGTH` (64) well below it, or one account can use up all the room.
+//!
+//! Raise `SHUTDOWN_TIMEOUT` to `25s`, and Compose's `stop_grace_period` above that, if Redis has
 //! replicas. A tick can wait 14 s for a frozen Redis replica, and is skipped if the shutdown ends first.
 
-use std::{env, time::Duration};
+use std::{env, num::NonZeroU16, time::Duration};
 
 use anyhow::{Context, ensure};
 use redlock_fifo::{Builder, Config, FifoRedlock, testing::MemoryDeployment};
@@ -24,6 +28,7 @@ pub struct Settings {
     pub listen: String,
     pub database: String,
     pub lock_ttl: Duration,
+    pub max_waiting: usize,
     pub tick: Duration,
     pub shutdown_timeout: Duration,
 }
@@ -34,6 +39,7 @@ impl Settings {
             listen: text("LISTEN", "127.0.0.1:3000"),
             database: text("DATABASE", ":memory:"),
             lock_ttl: duration("TTL", "10s")?,
+            max_waiting: count("MAX_WAITING", "200")?,
             tick: duration("TICK", "60s")?,
             shutdown_timeout: duration("SHUTDOWN_TIMEOUT", "9s")?,
         })
@@ -56,6 +62,12 @@ pub fn lock_builder() -> anyhow::Result<Builder> {
 
 fn text(name: &str, default: &str) -> String {
     env::var(name).unwrap_or_else(|_| default.to_owned())
+}
+
+fn count(name: &str, default: &str) -> anyhow::Result<usize> {
+    let parsed = text(name, default).parse::<NonZeroU16>();
+    let count = parsed.with_context(|| format!("{name} must be a number from 1 to 65535"))?;
+    Ok(count.get().into())
 }
 
 fn duration(name: &str, default: &str) -> anyhow::Result<Duration> {

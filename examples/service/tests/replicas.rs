@@ -23,6 +23,9 @@ use tokio::{
 
 const ACCEPTED: &str = "POST /accounts/1/top-up/1";
 const DECLINED: &str = "POST /accounts/1/top-up/1000000";
+const OTHER_ACCOUNT: &str = "POST /accounts/2/top-up/1";
+
+const TTL: Duration = Duration::from_secs(30);
 
 /// One process of the service, which is killed on drop.
 struct Replica {
@@ -84,13 +87,22 @@ fn captured_output() -> io::PipeWriter {
     writer
 }
 
-/// Sends a request such as `GET /`, and returns the status; `None` if the replica did not take it.
-async fn call(address: &str, request: &str) -> Option<u16> {
+/// Sends a request such as `GET /`. Dropping the stream hangs up.
+async fn send(address: &str, request: &str) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     stream
         .write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes())
         .await
         .ok()?;
+    Some(stream)
+}
+
+/// Sends a request, and returns the status; `None` if the replica did not take it.
+async fn call(address: &str, request: &str) -> Option<u16> {
+    status(send(address, request).await?).await
+}
+
+async fn status(mut stream: TcpStream) -> Option<u16> {
     let mut response = String::new();
     stream.read_to_string(&mut response).await.ok()?;
     response.split(' ').nth(1)?.parse().ok()
@@ -273,6 +285,78 @@ async fn a_stopping_replica_serves_its_waiting_requests_and_resigns() {
             .holders()
             .is_empty()
     );
+}
+
+#[tokio::test]
+async fn payments_are_refused_while_too_many_wait_until_a_caller_hangs_up() {
+    let server = Server::start();
+    let redlock = FifoRedlock::connect(server.url()).await.unwrap();
+    let account = redlock.lock("account:1", TTL).await.unwrap();
+    let replica = Replica::start(&[("LOCK_NODES", &server.url()), ("MAX_WAITING", "2")]).await;
+
+    let first = send(&replica.address, ACCEPTED).await.unwrap();
+    until_waiting(&redlock, "account:1", 1).await;
+    let second = send(&replica.address, ACCEPTED).await;
+    until_waiting(&redlock, "account:1", 2).await;
+    assert_eq!(call(&replica.address, OTHER_ACCOUNT).await, Some(503));
+
+    drop(second);
+    let is_served = async || call(&replica.address, OTHER_ACCOUNT).await == Some(200);
+    eventually("another account is served", is_served).await;
+
+    // The first caller still waits, so no time limit has made that room.
+    account.release().await.unwrap();
+    assert_eq!(status(first).await, Some(200));
+}
+
+#[tokio::test]
+async fn the_health_check_and_the_jobs_go_on_while_payments_are_refused() {
+    let server = Server::start();
+    let redlock = FifoRedlock::connect(server.url()).await.unwrap();
+    let _account = redlock.lock("account:1", TTL).await.unwrap();
+    let leader = redlock.lock("leader", TTL).await.unwrap();
+    let database = database("exemptions");
+    let replica = Replica::start(&[
+        ("LOCK_NODES", &server.url()),
+        ("MAX_WAITING", "1"),
+        ("TICK", "100ms"),
+        ("DATABASE", database.to_str().unwrap()),
+    ])
+    .await;
+    until_waiting(&redlock, "leader", 1).await;
+    let _caller = send(&replica.address, ACCEPTED).await;
+    until_waiting(&redlock, "account:1", 1).await;
+
+    assert_eq!(call(&replica.address, "GET /healthz").await, Some(200));
+
+    leader.release().await.unwrap();
+    until_waiting(&redlock, "leader", 0).await;
+
+    let reports = || numbers(&database, "SELECT tick FROM reports").len();
+    let earlier_reports = reports();
+    until("two more reports", || reports() >= earlier_reports + 2).await;
+
+    assert_eq!(call(&replica.address, OTHER_ACCOUNT).await, Some(503));
+}
+
+#[tokio::test]
+async fn a_flooded_account_leaves_room_for_the_others() {
+    let server = Server::start();
+    let redlock = FifoRedlock::connect(server.url()).await.unwrap();
+    let _account = redlock.lock("account:1", TTL).await.unwrap();
+    let replica = Replica::start(&[
+        ("LOCK_NODES", &server.url()),
+        ("LOCK_FIFO_QUEUE_LENGTH", "1"),
+        ("MAX_WAITING", "2"),
+    ])
+    .await;
+    let _caller = send(&replica.address, ACCEPTED).await;
+    until_waiting(&redlock, "account:1", 1).await;
+
+    for _ in 0..5 {
+        assert_eq!(call(&replica.address, ACCEPTED).await, Some(503));
+    }
+    assert_eq!(call(&replica.address, OTHER_ACCOUNT).await, Some(200));
 }
 
 #[tokio::test]
