@@ -97,7 +97,8 @@
 //! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C
 //!   compiler.
 //! - `tls-ring` and `tls-aws-lc-rs` enable [`rediss://` URLs](docs::deploying#tls), using rustls
-//!   with that crypto provider. `tls` uses only the one that the process has installed.
+//!   with that crypto provider. Choose the one that your program already has. `tls` uses only the
+//!   one that the process has installed.
 //!
 //! # Runtimes
 //!

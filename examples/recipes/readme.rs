@@ -2,7 +2,10 @@
 
 use std::{
     io,
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -11,7 +14,7 @@ use axum::{
     http::StatusCode,
 };
 use redlock_fifo::{FifoRedlock, LockGuard};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use crate::stage::{revoke, shut_down_client, until_waiting};
@@ -19,10 +22,14 @@ use crate::stage::{revoke, shut_down_client, until_waiting};
 #[derive(Clone)]
 struct App {
     redlock: FifoRedlock,
+    waiting_room: Arc<Semaphore>,
     stopping: CancellationToken,
 }
 
 async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
+    let Ok(permit) = app.waiting_room.try_acquire() else {
+        return StatusCode::SERVICE_UNAVAILABLE;
+    };
     let name = format!("invoice:{id}");
     let request = app.redlock.lock(name, Duration::from_secs(10));
     let outcome = tokio::select! {
@@ -30,6 +37,7 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
         // Dropping the request gives up its place in the queue.
         () = app.stopping.cancelled() => return StatusCode::SERVICE_UNAVAILABLE,
     };
+    drop(permit);
     let guard = match outcome {
         Ok(guard) => guard,
         Err(error) if error.is_busy() => return StatusCode::CONFLICT,
@@ -70,10 +78,12 @@ async fn charge(invoice: u64) -> io::Result<()> {
 
 /// Each outcome of the handler gets its status.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
+    let waiting_room = Arc::new(Semaphore::new(2));
     let stopping = CancellationToken::new();
     let call = |redlock: &FifoRedlock, invoice| {
         let app = App {
             redlock: redlock.clone(),
+            waiting_room: waiting_room.clone(),
             stopping: stopping.clone(),
         };
         tokio::spawn(pay(State(app), Path(invoice)))
@@ -87,6 +97,11 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
         call(&shut_down_client().await?, 1).await?,
         StatusCode::SERVICE_UNAVAILABLE
     );
+
+    // A caller is refused while the waiting room is full.
+    let crowd = waiting_room.try_acquire_many(2)?;
+    assert_eq!(call(redlock, 1).await?, StatusCode::SERVICE_UNAVAILABLE);
+    drop(crowd);
 
     // The first caller hangs up during its payment, which goes through all the same.
     let slow_bank = BANK.lock().await;

@@ -14,6 +14,8 @@ async fn transfer(
     sum: i64,
 ) -> Result<()> {
     let request = redlock.lock_all([from, to], Duration::from_secs(10));
+    // A transfer keeps one account while it waits for the other, so a long wait would spread.
+    let request = request.wait_timeout(Duration::from_secs(5));
     let bookings = request.run(|lease| async move {
         // The one fencing token is good for both accounts.
         bank.book(from, -sum, lease.fencing_token()).await?;

@@ -97,6 +97,18 @@ impl FifoRedlock {
     /// The request joins the queue when it is first polled, and its place is fixed once Redis has
     /// recorded it.
     ///
+    /// # Names
+    ///
+    /// The name, after the [`key_prefix`](Builder::key_prefix), is the lock's Redis key. A request
+    /// fails with [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the name is empty, or if
+    /// that key:
+    ///
+    /// - is longer than 16 KiB, or contains `:redlock-fifo:`;
+    /// - has a brace but no hash tag, such as `job:{}` or `a{b`;
+    /// - is only a hash tag, such as `{job}`.
+    ///
+    /// So encode any part of a name that comes from your users, for example in hex.
+    ///
     /// # Choosing a ttl
     ///
     /// Use 10 s for short work, and 30 s for work that should survive a crash of Redis and its
@@ -179,7 +191,8 @@ impl FifoRedlock {
     /// want some of the same names cannot deadlock, unless a task that already has a guard waits
     /// for a name that sorts before the one it holds. The request first tries all names at once. If
     /// one is taken, it keeps the names that sort before that one, waits for it, and then tries the
-    /// rest again.
+    /// rest again. A wait thus spreads to the names that it keeps, so set a short `wait_timeout`, and
+    /// [let fewer requests wait](crate::docs::deploying#how-many-requests-may-wait).
     ///
     /// `ttl` and the time limit work as in [`lock`](Self::lock). The 12 s without moving forward
     /// apply to each name in turn. A request without any name is refused. The guard has one
@@ -237,7 +250,7 @@ impl FifoRedlock {
     }
 
     /// Whether locks can be acquired now, and the state of each node. This returns at once, so a
-    /// health check can call it often.
+    /// health check can call it often. Use it as a readiness probe only if every route needs a lock.
     ///
     /// A node that has closed its connection shows at once. An idle client checks its nodes only
     /// every 20 s, but each call of this method prompts a check, at most every 2 s. Later calls

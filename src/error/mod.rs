@@ -54,9 +54,14 @@ impl Error {
     /// Whether another request was in the way: the kinds [`Taken`](ErrorKind::Taken),
     /// [`TimedOut`](ErrorKind::TimedOut) and [`QueueFull`](ErrorKind::QueueFull).
     ///
-    /// A busy lock is an ordinary outcome. An outage of Redis never counts as busy, so report all
-    /// other errors. For half a second after a reconnect, a lock can also be busy because this
-    /// client's own release is still pending.
+    /// A busy lock is an ordinary outcome. Report all other errors, which include an unreachable
+    /// Redis.
+    ///
+    /// Around an outage, a lock can be busy although nobody has a guard:
+    ///
+    /// - During the pause after a restart or a failover, `enqueue` can find the queue full.
+    /// - Just afterwards, a request can time out behind others that the outage has held up.
+    /// - For half a second after a reconnect, this client's own release can still be pending.
     pub fn is_busy(&self) -> bool {
         matches!(
             self.kind,

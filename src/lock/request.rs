@@ -109,6 +109,9 @@ impl LockRequest {
     /// on a free lock. Zero is different: it means one attempt, as in
     /// [`try_acquire`](Self::try_acquire), except that a busy lock gives `TimedOut`.
     ///
+    /// In a handler, keep `limit` below your caller's own timeout, less the time for the work.
+    /// Otherwise a long queue serves only the callers that are about to hang up.
+    ///
     /// After an outage, requests give earlier waiters 1.5 s to return, and that time counts too. A
     /// new request with a `limit` of at most 3 s skips that wait, and may pass those waiters
     /// ([F4](crate::docs::guarantees#fairness)).

@@ -81,8 +81,9 @@ pub(crate) fn congested(node: &str, limits: &Limits, now: Time) {
         return;
     };
     let help = "replies are slow, so requests wait in this client and may be served out of order: \
-                if this goes on, give the server more CPU time, or set a wait_timeout to limit the \
-                backlog; if the server is idle, check the network and this process's own load";
+                if this goes on, let fewer requests wait or give the server more CPU time (see \
+                `How many requests may wait` in the manual); if the server is idle, check the \
+                network and this process's own load";
     warn!(target: TARGET, node, suppressed, help, "node is congested");
 }
 
