@@ -3,7 +3,8 @@
 //! `cargo run --example service` starts it on nodes in memory. [`settings`] lists the environment
 //! variables, among them the URL of your Redis.
 //!
-//! - [`routes`] takes a lock per account around a payment, sheds load, and answers `/healthz`.
+//! - [`routes`] takes a lock per account around a payment, and answers `/healthz`.
+//! - [`waiting_room`] limits how many payments wait for their locks.
 //! - [`store`] is the database, which checks fencing tokens.
 //! - [`jobs`] has a leader, and a job that one replica runs at each tick.
 //! - This file starts them, and shuts them down in order.
@@ -12,19 +13,19 @@ mod jobs;
 mod routes;
 mod settings;
 mod store;
+mod waiting_room;
 
 use std::{io, sync::Arc};
 
 use redlock_fifo::FifoRedlock;
 use tokio::{
     net::TcpListener,
-    sync::Semaphore,
     time::{Instant, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{settings::Settings, store::Store};
+use crate::{settings::Settings, store::Store, waiting_room::WaitingRoom};
 
 /// What the handlers and the jobs share.
 #[derive(Clone)]
@@ -32,8 +33,8 @@ struct App {
     redlock: FifoRedlock,
     store: Store,
     settings: Arc<Settings>,
-    /// Has a permit for each request that may wait for its account. The jobs need none.
-    waiting_room: Arc<Semaphore>,
+    /// Only payments use this, so a flood of them stops neither the jobs nor `/healthz`.
+    waiting_room: Arc<WaitingRoom>,
     /// Cancelled when the process has been asked to stop.
     stopping: CancellationToken,
 }
@@ -54,7 +55,7 @@ async fn main() -> anyhow::Result<()> {
         // This does not wait for Redis, so the service also starts during an outage.
         redlock: settings::lock_builder()?.connect_lazy()?,
         store,
-        waiting_room: Arc::new(Semaphore::new(settings.max_waiting)),
+        waiting_room: Arc::new(WaitingRoom::new(settings.max_waiting)),
         settings: Arc::new(settings),
         stopping: CancellationToken::new(),
     };

@@ -31,7 +31,7 @@ async fn top_up(
     State(app): State<App>,
     Path((account, cents)): Path<(u32, u32)>,
 ) -> Result<String, Failure> {
-    // Dropping the wait frees its permit and its place in the queue. That also happens if the
+    // Dropping the wait frees its room and its place in the queue. That also happens if the
     // caller hangs up, because axum then drops this whole future.
     let guard = tokio::select! {
         outcome = lock_account(&app, account) => outcome?,
@@ -49,10 +49,9 @@ async fn top_up(
     Ok(format!("{balance}\n"))
 }
 
-/// Waits for the account's lock, unless too many requests wait already. Without that limit, the
-/// backlog of an outage can keep Redis overloaded for good.
+/// Waits for the account's lock, unless too many requests wait already.
 async fn lock_account(app: &App, account: u32) -> Result<LockGuard, Failure> {
-    let Ok(_permit) = app.waiting_room.try_acquire() else {
+    let Some(_permits) = app.waiting_room.try_enter(account) else {
         return Err(Failure::Overloaded);
     };
 

@@ -13,7 +13,7 @@
 //! | `SHUTDOWN_TIMEOUT` | `9s` | fits into Compose's 10 s; on Kubernetes, set `25s` |
 //!
 //! Size `MAX_WAITING` by the manual's "How many requests may wait", in "Deploying". Keep
-//! `LOCK_FIFO_QUEUE_LENGTH` (64) well below it, or one account can use up all the room.
+//! `LOCK_FIFO_QUEUE_LENGTH` (64) well below it, or two busy accounts can use up all the room.
 //!
 //! Raise `SHUTDOWN_TIMEOUT` to `25s`, and Compose's `stop_grace_period` above that, if Redis has
 //! replicas. A tick can wait 14 s for a frozen Redis replica, and is skipped if the shutdown ends first.

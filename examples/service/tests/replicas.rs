@@ -291,13 +291,16 @@ async fn a_stopping_replica_serves_its_waiting_requests_and_resigns() {
 async fn payments_are_refused_while_too_many_wait_until_a_caller_hangs_up() {
     let server = Server::start();
     let redlock = FifoRedlock::connect(server.url()).await.unwrap();
-    let account = redlock.lock("account:1", TTL).await.unwrap();
+    let accounts = redlock
+        .lock_all(["account:1", "account:3"], TTL)
+        .await
+        .unwrap();
     let replica = Replica::start(&[("LOCK_NODES", &server.url()), ("MAX_WAITING", "2")]).await;
 
     let first = send(&replica.address, ACCEPTED).await.unwrap();
     until_waiting(&redlock, "account:1", 1).await;
-    let second = send(&replica.address, ACCEPTED).await;
-    until_waiting(&redlock, "account:1", 2).await;
+    let second = send(&replica.address, "POST /accounts/3/top-up/1").await;
+    until_waiting(&redlock, "account:3", 1).await;
     assert_eq!(call(&replica.address, OTHER_ACCOUNT).await, Some(503));
 
     drop(second);
@@ -305,7 +308,7 @@ async fn payments_are_refused_while_too_many_wait_until_a_caller_hangs_up() {
     eventually("another account is served", is_served).await;
 
     // The first caller still waits, so no time limit has made that room.
-    account.release().await.unwrap();
+    accounts.release().await.unwrap();
     assert_eq!(status(first).await, Some(200));
 }
 
@@ -340,16 +343,21 @@ async fn the_health_check_and_the_jobs_go_on_while_payments_are_refused() {
 }
 
 #[tokio::test]
-async fn a_flooded_account_leaves_room_for_the_others() {
+async fn a_flooded_account_is_refused_once_its_queue_is_full() {
+    expect_room_beside_a_flood(("LOCK_FIFO_QUEUE_LENGTH", "1")).await;
+}
+
+#[tokio::test]
+async fn a_flooded_account_gets_only_half_of_the_room() {
+    expect_room_beside_a_flood(("MAX_WAITING", "2")).await;
+}
+
+/// Checks that a `setting` allows an account just one waiter, and that others are still served.
+async fn expect_room_beside_a_flood(setting: (&str, &str)) {
     let server = Server::start();
     let redlock = FifoRedlock::connect(server.url()).await.unwrap();
     let _account = redlock.lock("account:1", TTL).await.unwrap();
-    let replica = Replica::start(&[
-        ("LOCK_NODES", &server.url()),
-        ("LOCK_FIFO_QUEUE_LENGTH", "1"),
-        ("MAX_WAITING", "2"),
-    ])
-    .await;
+    let replica = Replica::start(&[("LOCK_NODES", &server.url()), setting]).await;
     let _caller = send(&replica.address, ACCEPTED).await;
     until_waiting(&redlock, "account:1", 1).await;
 
