@@ -69,9 +69,9 @@ impl Builder {
     ///
     /// Percent-encode special characters in passwords, and a `+` in `sentinel_password`.
     /// Replication and cluster mode are detected; see [*Deploying*](crate::docs::deploying).
-    /// `rediss` in place of `redis` means TLS, with the feature `tls`, and the server's certificate
-    /// is always verified. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then
-    /// the node is polled, as it cannot push.
+    /// `rediss` in place of `redis` means TLS, which needs [a feature](crate::docs::deploying#tls).
+    /// The server's certificate is always verified. The connection speaks RESP3, unless the URL says
+    /// `?protocol=resp2`; then the node is polled, as it cannot push.
     ///
     /// A client assumes at least three sentinels, and needs a majority. If you run fewer, or more
     /// than the URL lists, give their number as in `?sentinel_count=5`. A socket's URL takes the

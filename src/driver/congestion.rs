@@ -335,15 +335,15 @@ mod tests {
     #[test]
     fn a_stall_is_one_blip_even_if_it_ends_with_a_late_reply() {
         for timeout in [500, 2000] {
-            for timeouts in 0..=3 {
+            for count in 0..=3 {
                 let mut sender = Sender::with_base_rtt(1);
                 sender.timeout = Duration::from_millis(timeout);
-                for _ in 0..timeouts {
+                for _ in 0..count {
                     sender.call(timeout, Outcome::TimedOut);
                 }
 
                 let size = sender.reply_after(timeout * 9 / 10);
-                assert_eq!(size, UNLIMITED, "{timeouts} timeouts of {timeout} ms");
+                assert_eq!(size, UNLIMITED, "{count} timeouts of {timeout} ms");
             }
         }
     }

@@ -408,7 +408,7 @@ async fn open_stream(
         #[cfg(feature = "tls")]
         return tls::connect(address, resolved, context).await;
 
-        // The URL's parser refuses this too, but no mistake there may expose a password.
+        // The parser refuses such a URL. Check again, so that no password is ever sent unencrypted.
         #[cfg(not(feature = "tls"))]
         return Err(error::unsupported(super::url::NO_TLS_FEATURE));
     }
