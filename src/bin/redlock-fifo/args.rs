@@ -283,6 +283,8 @@ Signals:
 When the command is ended:
   If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM, even with --single-child. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once. Here, --restart-grace caps the ttl unless it is 0.
 
+  With --single-child, the same happens a second after the command fails or is killed, so that a standby can take over. Its workers thus have a quarter of the ttl (2.5 s by default) between TERM and KILL, and the exit code is the command's. Once redlock-fifo has received INT, QUIT or TERM, it waits for them instead.
+
 What is not covered:
   A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, or the survivor cannot open files, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). A program that keeps forking and exiting might escape too. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
 
@@ -357,7 +359,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) max_hold: Option<Duration>,
     /// Pass signals on to the command alone, for a program that stops its own workers, such as
-    /// Celery or Terraform. A script or -c must start that program with `exec`
+    /// Celery or Terraform. A script or -c must start that program with `exec`. If the command
+    /// crashes, the processes that it left are ended
     #[arg(long)]
     pub(crate) single_child: bool,
     /// A text that `list`, `show` and `top` display with this request

@@ -1,7 +1,7 @@
-//! `--single-child` lets the command stop its own workers.
+//! `--single-child` lets the command stop its own workers, and ends those of a command that fails.
 
-use rustix::process::{Signal, kill_process_group};
-use test_support::servers;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use test_support::{Server, servers};
 
 use super::{
     job::{Job, exists, send, successor, until},
@@ -73,4 +73,114 @@ fn a_script_without_a_shebang_gets_the_signal_itself() {
 
     send(job.pid(), Signal::TERM);
     job.ends(128 + 15, &[]);
+}
+
+/// A daemon that survives a reload. Its helper survives all signals but KILL, and reports TERM.
+const DAEMON: &str = r#"echo $PPID; echo $$
+    trap 'echo reloaded' HUP USR1 USR2
+    sh -c 'trap "" HUP; trap "echo TERM" TERM; echo $$; while :; do sleep 1 & wait; done' &
+    until wait; do :; done"#;
+
+/// Starts [`DAEMON`], and returns its job, the command and the helper.
+fn start_daemon(servers: &[Server], options: &str) -> (Job, Pid, Pid) {
+    let job = Job::run(servers, options, DAEMON);
+    job.holder();
+    let command = job.process();
+    let helper = job.process();
+    (job, command, helper)
+}
+
+#[test]
+fn s3_the_helper_of_a_crashed_command_is_gone_before_the_standby_takes_over() {
+    let servers = servers(1);
+    let (job, command, helper) = start_daemon(&servers, OPTIONS);
+    let standby = successor(&servers, &[helper]);
+
+    send(command, Signal::KILL);
+    let told = job.ends(128 + 9, &["TERM"]);
+    assert!(told.contains("the command has failed"), "{told}");
+    standby.ends(0, &[]);
+}
+
+#[test]
+fn a_command_that_fails_keeps_its_exit_code_and_frees_the_lock() {
+    let servers = servers(1);
+    Job::run(&servers, OPTIONS, "setsid sleep 100 & exit 3").ends(3, &[]);
+    Job::run(&servers, "r --no-wait", "true").ends(0, &[]);
+}
+
+#[test]
+fn a_crash_after_a_reload_still_ends_the_helper() {
+    let servers = servers(1);
+    let (job, command, _helper) = start_daemon(&servers, OPTIONS);
+
+    for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
+        send(job.pid(), signal);
+        assert_eq!(job.line(), "reloaded");
+    }
+    kill_process_group(job.pid(), Signal::HUP).unwrap();
+    assert_eq!(job.line(), "reloaded");
+
+    send(command, Signal::KILL);
+    job.ends(128 + 9, &["TERM"]);
+}
+
+#[test]
+fn a_lease_that_is_lost_after_a_crash_has_its_own_exit_code() {
+    let servers = servers(1);
+    let (job, command, _helper) =
+        start_daemon(&servers, "r --single-child --ttl 5m --restart-grace 0");
+    send(command, Signal::KILL);
+    assert_eq!(job.line(), "TERM");
+
+    Job::shell(
+        &servers,
+        "redlock-fifo revoke r --now --node-timeout 10s >&2",
+        "",
+    )
+    .ends(0, &[]);
+    job.fails(70, "the lease was lost");
+}
+
+/// Starts a worker that ignores TERM, and finishes after a line of input.
+const WORKER: &str = r#"ulimit -c 0; exec 3<&0
+    sh -c 'trap "" TERM; echo ready; read _ <&3; echo finished' &"#;
+
+/// Checks that `job` lets its [`WORKER`] finish, and then ends with `code`.
+#[track_caller]
+fn expect_worker_to_finish(job: Job, code: i32) {
+    let notice = job.notice();
+    assert!(notice.contains("waiting for the processes"), "{notice}");
+    job.write("\n");
+    job.ends(code, &["finished"]);
+}
+
+#[test]
+fn workers_may_finish_if_the_command_dies_of_a_request_to_stop() {
+    let servers = servers(1);
+    let script = format!("echo $PPID; {WORKER} exec sleep 100");
+
+    for (signal, code) in [
+        (Signal::TERM, 128 + 15),
+        (Signal::INT, -2),
+        (Signal::QUIT, 128 + 3),
+    ] {
+        for kill in [kill_process, kill_process_group] {
+            let job = Job::run(&servers, OPTIONS, &script);
+            job.holder();
+            let job = ready(job);
+
+            kill(job.pid(), signal).unwrap();
+            expect_worker_to_finish(job, code);
+        }
+    }
+}
+
+#[test]
+fn workers_may_finish_after_a_success_and_without_the_option() {
+    let servers = servers(1);
+    for (options, code) in [(OPTIONS, 0), ("r", 3)] {
+        let job = Job::run(&servers, options, &format!("{WORKER} exit {code}"));
+        expect_worker_to_finish(ready(job), code);
+    }
 }

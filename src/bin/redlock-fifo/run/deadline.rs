@@ -32,14 +32,10 @@ pub(super) struct Deadline<'a> {
     started: Instant,
     /// No other client can get the lock before this time.
     closed_until: Instant,
-    /// Set once the command has been sent TERM.
-    ending: Option<Ending>,
-}
-
-/// Why the command was sent TERM, and when.
-struct Ending {
-    failure: Failure,
-    since: Instant,
+    /// When the command's processes were sent TERM.
+    ending_since: Option<Instant>,
+    /// What to report in place of the command's exit code.
+    failure: Option<Failure>,
 }
 
 impl<'a> Deadline<'a> {
@@ -58,7 +54,8 @@ impl<'a> Deadline<'a> {
             restart_grace,
             started: now,
             closed_until: now,
-            ending: None,
+            ending_since: None,
+            failure: None,
         }
     }
 
@@ -69,14 +66,11 @@ impl<'a> Deadline<'a> {
         let now = Instant::now();
         let loss = self.loss();
 
-        if self.ending.is_none()
+        if self.failure.is_none()
             && let Some(failure) = self.reason_to_end(loss, is_orphaned)
         {
-            self.ending = Some(Ending {
-                failure,
-                since: now,
-            });
-            family::signal(getpid(), Signal::TERM, |_| true);
+            self.failure = Some(failure);
+            self.terminate();
         }
 
         self.update_closed_until(now, loss).await;
@@ -88,10 +82,18 @@ impl<'a> Deadline<'a> {
         }
     }
 
+    /// Sends TERM to all of the command's processes, once. [`enforce`](Self::enforce) then sends KILL.
+    pub(super) fn terminate(&mut self) {
+        if self.ending_since.is_none() {
+            self.ending_since = Some(Instant::now());
+            family::signal(getpid(), Signal::TERM, |_| true);
+        }
+    }
+
     /// Fails if the command was ended, or has outlasted the lease.
     pub(super) fn verdict(self) -> Result<(), Failure> {
-        if let Some(ending) = self.ending {
-            return Err(ending.failure);
+        if let Some(failure) = self.failure {
+            return Err(failure);
         }
         if let Some(loss) = self.loss() {
             return Err(Failure::new(LOST, format!("the lease was lost: {loss}")));
@@ -117,6 +119,7 @@ impl<'a> Deadline<'a> {
         }
         if let Some(max_hold) = self.args.max_hold
             && max_hold <= self.started.elapsed()
+            && self.ending_since.is_none()
         {
             return Some(ended(TIMED_OUT, "it reached --max-hold"));
         }
@@ -162,10 +165,10 @@ impl<'a> Deadline<'a> {
 
     /// Whether the command has been sent TERM, and has no more time to clean up.
     fn is_kill_due(&self) -> bool {
-        let Some(ending) = &self.ending else {
+        let Some(since) = self.ending_since else {
             return false;
         };
-        ending.since.elapsed() >= self.period / 4 || self.time_to_spare().is_zero()
+        since.elapsed() >= self.period / 4 || self.time_to_spare().is_zero()
     }
 
     /// How long KILL can wait, and still take effect before another client can get the lock.

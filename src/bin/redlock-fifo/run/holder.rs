@@ -42,6 +42,10 @@ const NOT_FOUND: u8 = 127;
 /// How long the holder waits before it reports what blocks it.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
 
+/// How long the holder waits before it deals with the processes that outlive the command. A signal
+/// to the whole job can kill the command before the wrapper has passed that signal to the holder.
+const LEFTOVER_DELAY: Duration = Duration::from_secs(1);
+
 /// A command that ends this soon after Ctrl-C counts as interrupted by it.
 const INTERRUPT_WINDOW: Duration = Duration::from_secs(1);
 
@@ -248,7 +252,7 @@ impl Holder<'_> {
     async fn supervise(&mut self, mut family: Family, guard: &LockGuard) -> Result<u8, Failure> {
         let redlock = self.redlock.clone();
         let mut deadline = Deadline::new(guard, redlock, self.args, self.restart_grace);
-        let mut leftovers = Leftovers::new();
+        let mut leftovers = Leftovers::new(self.args.single_child);
 
         loop {
             let has_descendants = family.reap(|_, _| {});
@@ -257,13 +261,14 @@ impl Holder<'_> {
             }
 
             deadline.enforce(&family, self.is_orphaned()).await;
-            leftovers.tend(&family);
+            leftovers.tend(&family, &mut deadline);
 
-            // The wrapper decides who gets every signal but USR1 and USR2. Ctrl-C is noted, so that
-            // background jobs can be ended after the command.
+            // The wrapper decides who gets every signal but USR1 and USR2.
             match self.next_signal().await {
                 Some(signal @ (Signal::USR1 | Signal::USR2)) => family.signal_child(signal),
-                Some(Signal::INT | Signal::QUIT) => leftovers.interrupted_at = Some(Instant::now()),
+                Some(signal @ (Signal::INT | Signal::QUIT | Signal::TERM)) => {
+                    leftovers.on_stop_request(signal)
+                }
                 Some(other) => relay_if_requested(other, &family),
                 None => {}
             }
@@ -278,28 +283,40 @@ impl Holder<'_> {
 struct Leftovers {
     /// When INT or QUIT last arrived, unless that has been dealt with.
     interrupted_at: Option<Instant>,
-    /// When to tell the user about these processes; `None` once that time has passed.
-    notice_at: Option<Instant>,
+    /// Whether these processes must end if the command fails.
+    must_end_on_failure: bool,
+    /// When the command was first seen to have ended.
+    since: Option<Instant>,
+    /// Whether the user has been told about these processes.
+    are_reported: bool,
 }
 
 impl Leftovers {
-    fn new() -> Self {
+    fn new(single_child: bool) -> Self {
         Self {
             interrupted_at: None,
-            notice_at: Some(Instant::now() + NOTICE_AFTER),
+            must_end_on_failure: single_child,
+            since: None,
+            are_reported: false,
+        }
+    }
+
+    /// Notes INT, QUIT or TERM. The command may die of it while its workers finish their tasks.
+    fn on_stop_request(&mut self, signal: Signal) {
+        self.must_end_on_failure = false;
+        if signal != Signal::TERM {
+            self.interrupted_at = Some(Instant::now());
         }
     }
 
     /// Once the command has ended, ends its background jobs if the user has just pressed Ctrl-C.
-    /// Otherwise tells the user, once, why the tool has not returned.
-    fn tend(&mut self, family: &Family) {
-        let now = Instant::now();
-        let is_command_running = family.code().is_none();
-        if is_command_running {
-            // Keep putting the notice off, so that its delay counts from the command's end.
-            self.notice_at = Some(now + NOTICE_AFTER);
+    /// Later ends all processes of a failed daemon, or tells the user why the tool has not returned.
+    fn tend(&mut self, family: &Family, deadline: &mut Deadline<'_>) {
+        let Some(code) = family.code() else {
             return;
-        }
+        };
+        let now = Instant::now();
+        let since = *self.since.get_or_insert(now);
 
         let interrupted_at = self.interrupted_at.take();
         if interrupted_at.is_some_and(|at| now <= at + INTERRUPT_WINDOW) {
@@ -310,9 +327,16 @@ impl Leftovers {
             return;
         }
 
-        if self.notice_at.is_some_and(|at| at <= now) {
-            self.notice_at = None;
-            report_leftovers();
+        if self.are_reported || now < since + LEFTOVER_DELAY {
+            return;
+        }
+        self.are_reported = true;
+
+        if code != 0 && self.must_end_on_failure {
+            report_leftovers("the command has failed; ending the processes that it left");
+            deadline.terminate();
+        } else {
+            report_leftovers("the command has ended; waiting for the processes that it left");
         }
     }
 }
@@ -379,17 +403,14 @@ async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
 
 /// Lists the processes that the command has left. This ignores `--quiet`, because they may keep
 /// every later run of a cron job from starting.
-fn report_leftovers() {
+fn report_leftovers(message: &str) {
     let processes = family::descendants(getpid());
     let pids: Vec<String> = processes
         .iter()
         .map(|process| process.pid.to_string())
         .collect();
 
-    notify(format!(
-        "the command has ended; waiting for the processes that it left: {}",
-        pids.join(" ")
-    ));
+    notify(format!("{message}: {}", pids.join(" ")));
 }
 
 /// A summary of the holders of `name`; `None` if there are none, or the nodes cannot tell.

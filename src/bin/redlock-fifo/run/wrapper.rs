@@ -78,8 +78,8 @@ async fn supervise(family: &mut Family, signals: &mut Signals, single_child: boo
                         family.signal_child(signal);
                     }
                 }
-                if pending.iter().any(|&(_, to_group)| to_group) {
-                    hurry_holder(family);
+                if let Some(&(signal, _)) = pending.iter().find(|(_, to_group)| *to_group) {
+                    hurry_holder(signal, family);
                 }
                 received.extend(burst);
             }
@@ -131,10 +131,14 @@ fn interrupt_holder(signal: Signal, family: &Family) {
 }
 
 /// Cuts the holder's shutdown short with a second signal, because a user who signals the whole job
-/// expects the prompt back. TERM cannot merge with Ctrl-C's INT, and the holder disregards it while
-/// the command runs.
-fn hurry_holder(family: &Family) {
-    family.signal_child(Signal::TERM);
+/// expects the prompt back. TERM cannot merge with Ctrl-C's INT, and the holder does not pass it on.
+fn hurry_holder(first: Signal, family: &Family) {
+    // HUP may only ask for a reload, but the holder takes TERM for a request to stop.
+    let second = match first {
+        Signal::HUP => Signal::HUP,
+        _ => Signal::TERM,
+    };
+    family.signal_child(second);
 }
 
 /// Whether `signal` spares the command's descendants. The holder passes such a signal on.
