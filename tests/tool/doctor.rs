@@ -139,12 +139,14 @@ fn a_wrong_list_of_nodes_is_found() {
     finds(&format!("{port},{socket}"), "", &expected);
 
     let nodes = format!("{port},redis://:{SECRET}@127.0.0.1:1");
-    let report = finds(&nodes, "", &["error reach: refused", expected[1]]);
+    // The tool waits six of these timeouts for the missing node.
+    let options = "--node-timeout 2s";
+    let report = finds(&nodes, options, &["error reach: refused", expected[1]]);
     let [node, problem, advice] =
         ["node", "problem", "advice"].map(|field| text(&report["findings"][0][field]));
     assert_eq!(node, "redis://127.0.0.1:1/0");
 
-    let (told, code) = doctor(&nodes, "");
+    let (told, code) = doctor(&nodes, options);
     assert!(
         told.contains(&format!("\nerror: {node}: {problem}\n  {advice}\n")),
         "{told}"
@@ -855,4 +857,14 @@ fn a_server_with_many_io_threads_gets_the_same_verdict_every_time() {
         assert!(!told.contains("error:"), "{told}");
         assert!(!must_warn || told.contains("corrupts long"), "{told}");
     }
+}
+
+#[test]
+fn a_longer_node_timeout_allows_more_time_for_a_check() {
+    let server = Server::start();
+    let proxy = Proxy::delaying(&server, "SCAN", Duration::from_secs(4));
+
+    let (told, code) = doctor(&proxy.url(), "--node-timeout 20s");
+    assert!(!told.contains("no reply in time"), "{told}");
+    assert_eq!(code, Some(0), "{told}");
 }

@@ -18,7 +18,8 @@ use rustix::{
 };
 use serde_json::{Value, json};
 use test_support::{
-    Server, TIMEOUT, builder, client, now, servers, unhurried, until, until_in_queue_for, urls,
+    Server, TIMEOUT, builder, client, now, proxy::Proxy, servers, unhurried, until,
+    until_in_queue_for, urls,
 };
 
 use super::{command, outcome, start};
@@ -171,7 +172,8 @@ async fn one_lock_is_shown_with_its_queue() {
 
     assert_eq!(ask(&servers[..2], &["show", "idle"]).1, Some(1));
     servers[1].kill();
-    let (told, complaint, code) = outcome(start(&servers, &["show", "nightly"]));
+    let args = ["show", "nightly", "--node-timeout", "500ms"];
+    let (told, complaint, code) = outcome(start(&servers, &args));
     assert_eq!((told.as_str(), code), ("", Some(69)));
     assert!(
         complaint.starts_with("redlock-fifo: cannot reach Redis; unix:"),
@@ -564,7 +566,7 @@ async fn revoke_reports_no_success_from_a_minority() {
     for server in &servers[1..] {
         server.kill();
     }
-    fails(&["--now"]);
+    fails(&["--now", "--node-timeout", "500ms"]);
 }
 
 #[test]
@@ -626,4 +628,13 @@ fn bash_completes_the_options_of_a_command() {
         .write_all((script + complete).as_bytes())
         .expect("bash reads");
     assert_eq!(outcome(bash).0, "--json\n");
+}
+
+#[test]
+fn a_longer_node_timeout_allows_more_time_to_connect() {
+    let server = Server::start();
+    let proxy = Proxy::delaying(&server, "HELLO", Duration::from_secs(4));
+
+    let args = ["list", "--nodes", &proxy.url(), "--node-timeout", "10s"];
+    assert_eq!(read(&[], &args), (json!([]), Some(1)));
 }

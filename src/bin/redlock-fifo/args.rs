@@ -9,8 +9,8 @@ use redlock_fifo::{Builder, Credentials, FifoRedlock, unstable};
 
 use crate::failure::Failure;
 
-/// How long the tool tries to reach the nodes. A person is waiting, so this is shorter than the
-/// library's default.
+/// The least time for which the tool tries to reach the nodes. A person is waiting, so this is
+/// shorter than the library's default.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a client may take to shut down. During a failover it first checks in with the new
@@ -122,7 +122,8 @@ pub(crate) struct NodeArgs {
         default_value = "0.01"
     )]
     clock_drift_factor: f64,
-    /// How long a node has to reply
+    /// How long a node has to reply. Raise it for distant servers, which also allows more time to
+    /// connect
     #[arg(
         long,
         value_name = "DURATION",
@@ -503,7 +504,7 @@ impl NodeArgs {
             .address_lag(self.address_lag)
             .clock_drift_factor(self.clock_drift_factor)
             .node_timeout(self.node_timeout)
-            .connect_timeout(CONNECT_TIMEOUT);
+            .connect_timeout(self.connect_timeout());
         if let Some(wait_after_cold_start) = self.wait_after_cold_start {
             builder = builder.wait_after_cold_start(wait_after_cold_start);
         }
@@ -517,6 +518,12 @@ impl NodeArgs {
         }
 
         Ok(builder.nodes([urls.as_str()]))
+    }
+
+    /// How long the tool tries to reach the nodes. That is [`CONNECT_TIMEOUT`] by default, and grows
+    /// in proportion to `--node-timeout`.
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.node_timeout.saturating_mul(6).max(CONNECT_TIMEOUT)
     }
 
     /// The URLs of all nodes, as one list that is not empty.

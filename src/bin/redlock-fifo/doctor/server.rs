@@ -14,7 +14,7 @@ use super::{
     keys,
     report::{Facts, Report},
 };
-use crate::args::{CONNECT_TIMEOUT, NodeArgs};
+use crate::args::NodeArgs;
 
 /// How many times a clock is read. The quickest round trip counts, because this machine may be
 /// busy.
@@ -73,7 +73,7 @@ pub(super) async fn examine(
     scope: &Scope<'_>,
     report: &mut Report,
 ) -> Result<Examined, Cause> {
-    let mut connection = with_timeout(server.connection.clone());
+    let mut connection = with_timeout(server.connection.clone(), scope.nodes);
     let clock = read_clock(&mut connection, &server.address)
         .await
         .map_err(|error| command_failure(&error, "time"))?;
@@ -104,7 +104,7 @@ pub(super) async fn examine(
 
     let mut clocks = Vec::new();
     for replica in &server.replicas {
-        clocks.extend(examine_replica(replica, report).await);
+        clocks.extend(examine_replica(replica, scope.nodes, report).await);
     }
     clocks.push(clock);
 
@@ -327,10 +327,14 @@ fn check_failover_conditions(server: &ProbedServer, report: &mut Report) {
 }
 
 /// Checks that a replica could serve the clients after a failover. Returns its clock.
-async fn examine_replica(replica: &ProbedReplica, report: &mut Report) -> Option<ClockOffset> {
+async fn examine_replica(
+    replica: &ProbedReplica,
+    nodes: &NodeArgs,
+    report: &mut Report,
+) -> Option<ClockOffset> {
     let name = format!("the replica {}", replica.address);
     let mut connection = match &replica.connection {
-        Ok(connection) => with_timeout(connection.clone()),
+        Ok(connection) => with_timeout(connection.clone(), nodes),
         Err(Cause::WrongServer(
             problem @ (WrongServer::NeedsAuthentication
             | WrongServer::MissingRights(_)
@@ -645,8 +649,8 @@ async fn config<T: FromRedisValue>(
     Some(value)
 }
 
-fn with_timeout(mut connection: MultiplexedConnection) -> MultiplexedConnection {
-    connection.set_response_timeout(CONNECT_TIMEOUT);
+fn with_timeout(mut connection: MultiplexedConnection, nodes: &NodeArgs) -> MultiplexedConnection {
+    connection.set_response_timeout(nodes.connect_timeout());
     connection
 }
 

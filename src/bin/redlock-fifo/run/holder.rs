@@ -56,6 +56,9 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     args.validate()?;
 
     let builder = nodes.builder()?.client_name(client_name(wrapper));
+    // `--no-wait` waits this long for its first connections even beyond `--server-timeout`, and a
+    // scheduled job that is tried too late could run twice.
+    let builder = builder.connect_timeout(CONNECT_TIMEOUT);
     let signals = prepare(args.single_child)?;
     if !args.quiet {
         doctor::warn_of_disagreement(nodes).await;
