@@ -43,9 +43,12 @@ pub enum Cause {
     /// The command reached the node after its deadline, and did not run.
     #[error("the request arrived too late")]
     Late,
-    #[error("the server started recently, so locks resume in {left:.1?} (see restart_grace)")]
+    #[error(
+        "the server started recently, so it grants no locks for another {left:.1?} (see \
+         restart_grace)"
+    )]
     RestartGrace { left: Duration },
-    #[error("failover: locks resume in {left:.1?} at the latest")]
+    #[error("failover: this node grants locks again in {left:.1?} at the latest")]
     Failover { left: Duration },
     /// Waiters avoid such a node, because its clock would inflate their tokens (R8).
     #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]

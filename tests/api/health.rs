@@ -51,7 +51,7 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     let report = redlock.health().to_string();
 
     for part in [
-        "not ready: too few nodes can vote; redis://memory-0:6379/0: the server started recently, so locks resume in 2",
+        "not ready: too few nodes can vote; redis://memory-0:6379/0: the server started recently, so it grants no locks for another 2",
         "; redis://memory-1:6379/0: the server refuses commands with MISCONF (it cannot write to its disk);",
         " redis://memory-2:6379/0: connected",
     ] {

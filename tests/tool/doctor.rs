@@ -331,7 +331,7 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
 
     // The long grace keeps the young server paused, however slow this machine is.
     let long = "--restart-grace 600";
-    let paused = "error pause: started recently, so locks resume in";
+    let paused = "error pause: started recently, so it grants no locks for";
     let bare = "warning sentinel: 2 of 2 known";
     let slow = "warning replication: down-after-milliseconds is 30s";
     finds(
@@ -499,6 +499,7 @@ async fn the_tool_reads_the_services_variables_and_says_if_the_clients_disagree(
         complaints.contains("address_lag is 5s for a connected client"),
         "{complaints}"
     );
+    assert!(complaints.contains("set LOCK_ADDRESS_LAG"), "{complaints}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

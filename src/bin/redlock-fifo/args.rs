@@ -167,6 +167,8 @@ pub(crate) enum Action {
     /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters.
     /// If the output is not a terminal, the columns are separated by tabs. Locks of other Redlock
     /// clients are listed only if they have waiters. The exit code is 1 if no locks are found.
+    ///
+    /// This scans all keys, which costs the server seconds of CPU time for each million.
     List {
         /// Print a JSON array
         #[arg(long)]
@@ -241,7 +243,7 @@ pub(crate) struct Revoke {
 /// eviction, clocks and replication, and tells what a failover would cost. Finds a server that is
 /// listed under two names, connected clients whose nodes or settings disagree, and keys of the
 /// wrong type. Shows the longest waits, and says what it has not checked. It changes no key, except
-/// with --exercise.
+/// with --exercise. It scans all keys, which costs the server seconds of CPU time for each million.
 ///
 /// Pass the nodes, the user and the settings that the clients use. The checks of clients and keys
 /// also need permission for CLIENT LIST, SCAN and TYPE; a note says so if that is missing.
@@ -275,11 +277,11 @@ A cron job that one of several hosts runs, while the others stay silent:
 A hung job or a leftover agent, such as gpg-agent, keeps the lock until --max-hold. Stop agents in the script. --max-hold also ends a job that is still working, so set it just below the job's period.
 
 Signals:
-  HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. If any process handles a signal, those that start at that moment can miss it. The command itself can miss a signal that is sent to the whole job in the instant before it starts. Ctrl-Z stops the command, and the lock stays held.
+  HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. Other signals, such as WINCH, are not passed on. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. If any process handles a signal, those that start at that moment can miss it. The command itself can miss a signal that is sent to the whole job in the instant before it starts. Ctrl-Z stops the command, and the lock stays held.
 
   With --single-child, all six signals go to the command alone. Once it has ended, HUP, INT, QUIT and TERM go to the processes that it left. A signal to the whole job still reaches all processes, so use timeout with --foreground.
 
-  If Redis does not reply, redlock-fifo can take 25 s to exit. Another signal cuts that to about 3 s.
+  If Redis does not reply, redlock-fifo can take 25 s to exit. It gives up after about 3 s, and leaves the lock to expire, if it gets a second signal. One signal to the whole job, as from systemd or timeout, has that effect too if the command ends at once.
 
 When the command is ended:
   If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM, even with --single-child. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once. Here, --restart-grace caps the ttl unless it is 0.

@@ -151,21 +151,25 @@ fn ip_of(line: &str) -> Option<IpAddr> {
 }
 
 /// The first difference between the tool's `own` settings and those of a client of the same locks.
-/// If there are clients, but none of these locks, that is the difference.
+/// If there are clients, but none of these locks, that is the difference. The text names the cure.
 pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Option<String> {
     if clients.is_empty() {
         return None;
     }
     let Some(peer) = clients.iter().find(|client| client.shares_locks(own)) else {
-        return Some(OTHER_LOCKS.to_owned());
+        return Some(format!(
+            "{OTHER_LOCKS}; set LOCK_KEY_PREFIX and LOCK_NODES as the service does"
+        ));
     };
 
     for SharedSetting { name, value_in } in SHARED_SETTINGS {
         let theirs = value_in(&peer.settings);
         let ours = value_in(own);
         if theirs != ours {
+            let variable = format!("LOCK_{}", name.to_uppercase());
             return Some(format!(
-                "{name} is {theirs} for a connected client, but {ours} here"
+                "{name} is {theirs} for a connected client, but {ours} here; set {variable} as the \
+                 service does"
             ));
         }
     }

@@ -51,9 +51,7 @@ pub(crate) async fn warn_of_disagreement(nodes: &NodeArgs) {
 
     let clients = clients::parse(&list.text, list.db);
     if let Some(problem) = clients::disagreement(&clients, &own) {
-        complain(format!(
-            "warning: {problem}; set LOCK_KEY_PREFIX and the like as the service does"
-        ));
+        complain(format!("warning: {problem}"));
     }
 }
 

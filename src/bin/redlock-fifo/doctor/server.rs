@@ -523,7 +523,7 @@ impl Examined {
         };
 
         let problem = format!(
-            "{}: the server started recently, so clients that knew an earlier one pause for \
+            "{}: the server started recently, so clients that knew an earlier one avoid it for \
              {left:?}",
             self.node
         );
