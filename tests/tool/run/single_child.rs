@@ -75,7 +75,7 @@ fn a_script_without_a_shebang_gets_the_signal_itself() {
     job.ends(128 + 15, &[]);
 }
 
-/// A daemon that survives a reload. Its helper survives all signals but KILL, and reports TERM.
+/// A daemon that survives a reload. Its helper survives TERM too, and reports it.
 const DAEMON: &str = r#"echo $PPID; echo $$
     trap 'echo reloaded' HUP USR1 USR2
     sh -c 'trap "" HUP; trap "echo TERM" TERM; echo $$; while :; do sleep 1 & wait; done' &
@@ -133,13 +133,19 @@ fn a_lease_that_is_lost_after_a_crash_has_its_own_exit_code() {
     send(command, Signal::KILL);
     assert_eq!(job.line(), "TERM");
 
-    Job::shell(
-        &servers,
-        "redlock-fifo revoke r --now --node-timeout 10s >&2",
-        "",
-    )
-    .ends(0, &[]);
+    let revoke = "redlock-fifo revoke r --now --node-timeout 10s >&2";
+    Job::shell(&servers, revoke, "").ends(0, &[]);
     job.fails(70, "the lease was lost");
+}
+
+#[test]
+fn a_command_that_is_ended_is_not_said_to_have_failed() {
+    let servers = servers(1);
+    let (job, ..) = start_daemon(&servers, OPTIONS);
+
+    Job::shell(&servers, "redlock-fifo revoke r --node-timeout 10s >&2", "").ends(0, &[]);
+    let told = job.ends(70, &["TERM"]);
+    assert!(!told.contains("has failed"), "{told}");
 }
 
 /// Starts a worker that ignores TERM, and finishes after a line of input.

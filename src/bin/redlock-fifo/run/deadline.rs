@@ -84,10 +84,15 @@ impl<'a> Deadline<'a> {
 
     /// Sends TERM to all of the command's processes, once. [`enforce`](Self::enforce) then sends KILL.
     pub(super) fn terminate(&mut self) {
-        if self.ending_since.is_none() {
+        if !self.is_ending() {
             self.ending_since = Some(Instant::now());
             family::signal(getpid(), Signal::TERM, |_| true);
         }
+    }
+
+    /// Whether the command's processes have been sent TERM.
+    pub(super) fn is_ending(&self) -> bool {
+        self.ending_since.is_some()
     }
 
     /// Fails if the command was ended, or has outlasted the lease.
@@ -119,7 +124,7 @@ impl<'a> Deadline<'a> {
         }
         if let Some(max_hold) = self.args.max_hold
             && max_hold <= self.started.elapsed()
-            && self.ending_since.is_none()
+            && !self.is_ending()
         {
             return Some(ended(TIMED_OUT, "it reached --max-hold"));
         }

@@ -335,7 +335,8 @@ impl Leftovers {
         }
         self.are_reported = true;
 
-        if code != 0 && self.must_end_on_failure {
+        let has_failed = code != 0 && !deadline.is_ending();
+        if has_failed && self.must_end_on_failure {
             report_leftovers("the command has failed; ending the processes that it left");
             deadline.terminate();
         } else {
