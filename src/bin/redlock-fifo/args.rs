@@ -281,12 +281,12 @@ Signals:
 
   With --single-child, all six signals go to the command alone. Once it has ended, HUP, INT, QUIT and TERM go to the processes that it left. A signal to the whole job still reaches all processes, so use timeout with --foreground.
 
-  If Redis does not reply, redlock-fifo can take 25 s to exit. It gives up after about 3 s, and leaves the lock to expire, if it gets a second signal. One signal to the whole job, as from systemd or timeout, has that effect too if the command ends at once.
+  If Redis does not reply, redlock-fifo can take 25 s to exit. A second signal cuts that to about 3 s, and leaves the lock to expire. So does a single signal to the whole job, as from systemd or timeout, if it kills the command at once.
 
 When the command is ended:
   If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM, even with --single-child. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once. Here, --restart-grace caps the ttl unless it is 0.
 
-  With --single-child, the same happens a second after the command fails or is killed, so that a standby can take over. Its workers thus have a quarter of the ttl (2.5 s by default) between TERM and KILL, and the exit code is the command's. Once redlock-fifo has received INT, QUIT or TERM, it waits for them instead.
+  With --single-child, if the command fails or is killed, the processes that it left get TERM a second later, and KILL after another quarter of the ttl (2.5 s by default). Then the lock is released, and the exit code is the command's. This does not apply if redlock-fifo has already received INT, QUIT or TERM, because workers may be finishing their tasks.
 
 What is not covered:
   A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, or the survivor cannot open files, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). A program that keeps forking and exiting might escape too. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
@@ -522,8 +522,7 @@ impl NodeArgs {
         Ok(builder.nodes([urls.as_str()]))
     }
 
-    /// How long the tool tries to reach the nodes. That is [`CONNECT_TIMEOUT`] by default, and grows
-    /// in proportion to `--node-timeout`.
+    /// How long the tool tries to reach the nodes. The default `--node-timeout` gives the minimum.
     pub(crate) fn connect_timeout(&self) -> Duration {
         self.node_timeout.saturating_mul(6).max(CONNECT_TIMEOUT)
     }

@@ -151,7 +151,7 @@ fn ip_of(line: &str) -> Option<IpAddr> {
 }
 
 /// The first difference between the tool's `own` settings and those of a client of the same locks.
-/// If there are clients, but none of these locks, that is the difference. The text names the cure.
+/// If there are clients, but none of these locks, that is the difference.
 pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Option<String> {
     if clients.is_empty() {
         return None;
@@ -168,8 +168,7 @@ pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Op
         if theirs != ours {
             let variable = format!("LOCK_{}", name.to_uppercase());
             return Some(format!(
-                "{name} is {theirs} for a connected client, but {ours} here; set {variable} as the \
-                 service does"
+                "{name} is {theirs} for a connected client, but {ours} here; set {variable}={theirs}"
             ));
         }
     }

@@ -29,7 +29,8 @@ const DEMOTION: Duration = Duration::from_secs(20);
 /// After a longer detection time, a crash ends most leases, and often causes the full pause.
 const SLOW_FAILOVER: Duration = Duration::from_secs(10);
 
-const WAIT_FOR_PAUSE: &str = "Wait: the pause keeps a second holder out, and ends by itself.";
+const WAIT_FOR_PAUSE: &str =
+    "Wait: this node's pause keeps a second holder out, and ends by itself.";
 
 /// What the checks of every server need to know about this run of `doctor`.
 pub(super) struct Scope<'a> {

@@ -56,8 +56,8 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     args.validate()?;
 
     let builder = nodes.builder()?.client_name(client_name(wrapper));
-    // `--no-wait` waits this long for its first connections even beyond `--server-timeout`, and a
-    // scheduled job that is tried too late could run twice.
+    // Keep this short: `--no-wait` waits this long even beyond `--server-timeout`, and a scheduled
+    // job that is tried too late could run twice.
     let builder = builder.connect_timeout(CONNECT_TIMEOUT);
     let signals = prepare(args.single_child)?;
     if !args.quiet {
@@ -289,7 +289,7 @@ struct Leftovers {
     /// Whether these processes must end if the command fails.
     must_end_on_failure: bool,
     /// When the command was first seen to have ended.
-    since: Option<Instant>,
+    command_ended_at: Option<Instant>,
     /// Whether the user has been told about these processes.
     are_reported: bool,
 }
@@ -299,7 +299,7 @@ impl Leftovers {
         Self {
             interrupted_at: None,
             must_end_on_failure: single_child,
-            since: None,
+            command_ended_at: None,
             are_reported: false,
         }
     }
@@ -313,13 +313,13 @@ impl Leftovers {
     }
 
     /// Once the command has ended, ends its background jobs if the user has just pressed Ctrl-C.
-    /// Later ends all processes of a failed daemon, or tells the user why the tool has not returned.
+    /// After [`LEFTOVER_DELAY`], reports the remaining processes, and ends them if a failure requires it.
     fn tend(&mut self, family: &Family, deadline: &mut Deadline<'_>) {
         let Some(code) = family.code() else {
             return;
         };
         let now = Instant::now();
-        let since = *self.since.get_or_insert(now);
+        let ended_at = *self.command_ended_at.get_or_insert(now);
 
         let interrupted_at = self.interrupted_at.take();
         if interrupted_at.is_some_and(|at| now <= at + INTERRUPT_WINDOW) {
@@ -330,7 +330,7 @@ impl Leftovers {
             return;
         }
 
-        if self.are_reported || now < since + LEFTOVER_DELAY {
+        if self.are_reported || now < ended_at + LEFTOVER_DELAY {
             return;
         }
         self.are_reported = true;
