@@ -54,8 +54,7 @@ impl Error {
     /// Whether another request was in the way: the kinds [`Taken`](ErrorKind::Taken),
     /// [`TimedOut`](ErrorKind::TimedOut) and [`QueueFull`](ErrorKind::QueueFull).
     ///
-    /// A busy lock is an ordinary outcome. Report all other errors, which include an unreachable
-    /// Redis.
+    /// A busy lock is an ordinary outcome. Report all other errors, such as an unreachable Redis.
     ///
     /// Around an outage, a lock can be busy although nobody has a guard:
     ///

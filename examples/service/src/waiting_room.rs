@@ -4,7 +4,7 @@
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The accounts are hashed into this many buckets, so that memory does not grow with their number.
+/// The accounts share this many buckets, so that memory use is fixed.
 const BUCKETS: usize = 997;
 
 pub struct WaitingRoom {

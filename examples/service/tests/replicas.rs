@@ -361,6 +361,7 @@ async fn expect_room_beside_a_flood(setting: (&str, &str)) {
     let _caller = send(&replica.address, ACCEPTED).await;
     until_waiting(&redlock, "account:1", 1).await;
 
+    // Refused requests must use up no room.
     for _ in 0..5 {
         assert_eq!(call(&replica.address, ACCEPTED).await, Some(503));
     }
