@@ -40,7 +40,7 @@ for index = 1, commands do
   elseif (name == 'lock' or name == 'try lock') and try_call('EXISTS', key, queue) == 0 then
     local ttl, hint = string.match(ARGV[3 * index + 3], '^(%d+) (%d+)')
     local least = micros + 1
-    if hint ~= '0' then least = math.max(hint, least) end
+    if hint ~= '0' then least = math.max(tonumber(hint), least) end
 
     local own_key = has_own_counters and KEYS[first + 3]
     local ok, counter = pcall(raise_counter, key, own_key, 1, least)

@@ -23,6 +23,14 @@ redis = {
     return reply
   end,
 }
+-- Some compatible servers have Lua 5.4, where these two do not convert strings to numbers.
+for _, name in ipairs({ 'max', 'min' }) do
+  local original = math[name]
+  math[name] = function(a, b, ...)
+    assert(type(a) == 'number' and type(b) == 'number', 'math.max and math.min need numbers')
+    return original(a, b, ...)
+  end
+end
 KEYS, ARGV = {}, {}
 local function forbid(_, name) error('a script may not use the global variable ' .. name, 2) end
 setmetatable(_G, { __index = forbid, __newindex = forbid })
