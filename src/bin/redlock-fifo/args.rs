@@ -366,7 +366,7 @@ pub(crate) struct RunArgs {
     /// crashes, the processes that it left are ended
     #[arg(long)]
     pub(crate) single_child: bool,
-    /// A text that `list`, `show` and `top` display with this request
+    /// A text that `list`, `show` and `top` display with this request. It may be empty
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
     /// How long the lock stays taken if this machine fails. The command is sure to survive an outage

@@ -156,6 +156,12 @@ fn a_waiting_job_says_who_holds_the_lock_with_its_label() {
 }
 
 #[test]
+fn an_empty_label_counts_as_none() {
+    let servers = servers(1);
+    Job::run(&servers, "r --label ''", "echo ran").ends(0, &["ran"]);
+}
+
+#[test]
 fn a_waiting_job_leaves_the_queue_when_it_is_killed() {
     let servers = servers(1);
     let _first = ready(Job::run(&servers, "r", HOLD));

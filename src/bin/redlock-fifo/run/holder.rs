@@ -204,7 +204,10 @@ impl Holder<'_> {
         if args.no_wait {
             request = request.wait_for_servers(args.server_timeout());
         }
-        if let Some(label) = &args.label {
+        // An unset variable gives an empty label, which the library would refuse.
+        if let Some(label) = &args.label
+            && !label.is_empty()
+        {
             request = request.label(label);
         }
         request
