@@ -220,8 +220,8 @@ impl Reporter<'_> {
         let Some(suppressed) = self.limits.foreign.pass(self.now) else {
             return;
         };
-        let help = "a lock's name is its Redis key: set key_prefix to keep locks apart from your \
-                    data, unless this is the lock of another Redlock client";
+        let help = "a lock's name is its Redis key: unless the other program uses the key as a \
+                    lock, set key_prefix to keep locks apart from your data";
         log!(
             warn,
             self,

@@ -36,12 +36,30 @@ async fn a_name_that_is_also_a_cache_key_is_explained() {
             ..
         }
     ));
-    assert!(
-        error
-            .to_string()
-            .ends_with("keep locks apart with key_prefix"),
-        "{error}"
-    );
+    assert!(error.to_string().ends_with("set key_prefix"), "{error}");
+}
+
+/// With a prefix, this client would no longer respect the other library's lock.
+#[tokio::test(start_paused = true)]
+async fn a_prefix_is_advised_only_for_a_key_that_is_no_lock() {
+    let other_locks: [&[&str]; 3] = [
+        &["SET", "r", "token", "PX", "300000"],
+        &["SET", "r", "token"],
+        &["ZADD", "r", "1", "token"],
+    ];
+
+    for command in other_locks {
+        let cluster = MemoryDeployment::new(1);
+        let redlock = with_defaults(&cluster).await;
+        cluster.server(0).command(command).unwrap();
+
+        let try_error = redlock.try_lock("r", TTL).await.unwrap_err();
+        let wait_error = redlock.lock("r", TTL).await.unwrap_err();
+        for error in [try_error, wait_error] {
+            let advice = "unless it uses the key as a lock, set key_prefix";
+            assert!(error.to_string().contains(advice), "{error}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -206,7 +206,9 @@ impl Checker<'_> {
             }
         }
 
-        let advice = "If another program uses this key, set key_prefix. Otherwise delete the key.";
+        let advice = "If the key holds another program's data, set key_prefix. If it is another \
+                      library's lock, see the manual's page \"Migrating\". Delete it only if no \
+                      program uses it.";
         for problem in problems.iter().take(MOST_LISTED) {
             self.report.error("keys", problem, advice);
         }
