@@ -9,7 +9,7 @@ use test_support::{Server, builder, connect, proxy::Proxy, servers, unhurried, u
 use super::{
     command,
     groups::{cluster, host, sentinels, until_met},
-    outcome,
+    outcome, start,
 };
 
 const TTL: Duration = Duration::from_secs(600);
@@ -499,7 +499,20 @@ async fn the_tool_reads_the_services_variables_and_says_if_the_clients_disagree(
         complaints.contains("address_lag is 5s for a connected client"),
         "{complaints}"
     );
-    assert!(complaints.contains("set LOCK_ADDRESS_LAG"), "{complaints}");
+    assert!(complaints.contains("LOCK_ADDRESS_LAG"), "{complaints}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_tool_does_not_advise_copying_a_clients_unsafe_setting() {
+    let servers = servers(1);
+    let _oldest = connect(builder(&servers).restart_grace(Duration::ZERO)).await;
+
+    let (_, complaints, _) = outcome(start(&servers, &["show", "r"]));
+    assert_eq!(
+        complaints,
+        "redlock-fifo: warning: restart_grace is 0ns for a connected client, but 30s here \
+         (LOCK_RESTART_GRACE); they must agree, so check which one is right\n"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

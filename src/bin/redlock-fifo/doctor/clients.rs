@@ -168,7 +168,8 @@ pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Op
         if theirs != ours {
             let variable = format!("LOCK_{}", name.to_uppercase());
             return Some(format!(
-                "{name} is {theirs} for a connected client, but {ours} here; set {variable}={theirs}"
+                "{name} is {theirs} for a connected client, but {ours} here ({variable}); they \
+                 must agree, so check which one is right"
             ));
         }
     }
@@ -286,7 +287,7 @@ fn check_setting(
         report.error("clients", problem, advice);
     } else if !peers_by_value.contains_key(&own_value) {
         let problem = format!("{problem}, but {own_value} here");
-        let advice = "Pass the same value to this tool, above all to `run`.";
+        let advice = "The values must agree before you use `run`, so check which one is right.";
         report.note("clients", problem, advice);
     }
 }
