@@ -532,12 +532,15 @@ impl Supervisor {
             log.term(&term, self.context.clock.now());
             self.publish_term(primary, term);
         };
+        // As an outage, one node's refusal does not keep the client from using the others.
+        let on_refusal =
+            |cause: Cause| self.publish(Err(cause.into_outage()), TermState::default());
 
         tokio::select! {
             biased;
             end = primary.session.liveness.lost() => end,
             never = self.send_heartbeats(primary) => match never {},
-            end = task.run(member, self.final_counter.clone(), on_term) => end,
+            end = task.run(member, self.final_counter.clone(), on_term, on_refusal) => end,
         }
     }
 

@@ -6,7 +6,7 @@ use redlock_fifo::FifoRedlock;
 use serde_json::Value;
 use test_support::{Server, until};
 
-use super::{command, outcome};
+use super::{command, outcome, start};
 
 const NAMES: [&str; 3] = ["invoice:0", "invoice:1", "invoice:2"];
 
@@ -135,4 +135,31 @@ async fn the_password_from_the_environment_is_for_the_primary_and_not_for_its_se
         "redis+sentinel://{hosts}/locks?sentinel_password=other"
     ))
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_who_may_not_read_the_term_record_is_told_so() {
+    let primary = Server::start_tcp(&[]);
+    let replica = Server::start_tcp(&[]);
+    replica.follow(&primary).await;
+    let sentinels = sentinels(&primary);
+    let shard = cluster().await;
+    for server in [&primary, &shard] {
+        server.run("ACL SETUSER default resetkeys ~billing:* ~{billing:*");
+    }
+
+    let hosts = sentinels.each_ref().map(host).join(",");
+    let urls = [
+        primary.url(),
+        format!("redis+sentinel://{hosts}/locks"),
+        shard.url(),
+    ];
+    // Each keeps trying for six node timeouts.
+    let tools = urls.map(|url| start(&[], &["show", "r", "--nodes", &url, "--node-timeout", "3s"]));
+
+    for tool in tools {
+        let (_, complaints, code) = outcome(tool);
+        assert!(complaints.contains("NOPERM"), "{complaints}");
+        assert_eq!(code, Some(69));
+    }
 }

@@ -115,11 +115,14 @@ impl Task<'_> {
     /// Runs the look-ups and the refreshes without which the session's replies would stop counting.
     /// Calls `report` whenever the term may have changed. Returns when the session must end, for
     /// example because another server has taken over.
+    ///
+    /// Only a client that takes no locks calls `report_refusal`; see [`observe`](Self::observe).
     pub(in crate::node) async fn run(
         &self,
         member: Option<&mut Member>,
         final_counter: FinalCounter,
         mut report: impl FnMut(TermState),
+        report_refusal: impl Fn(Cause),
     ) -> SessionEnd {
         let wants_look_up = Notify::new();
         let follow_term = async {
@@ -129,7 +132,7 @@ impl Task<'_> {
                     .await;
             }
             if self.primary.kind == Kind::Observer {
-                return self.observe(report).await;
+                return self.observe(report, report_refusal).await;
             }
 
             // A server without terms has nothing more to report.
@@ -418,13 +421,20 @@ impl Task<'_> {
 
     /// For a client that takes no locks: polls the term record, and reports whether a failover has
     /// paused locks. The client does not join the term, so no failover has to wait for it.
-    async fn observe(&self, mut report: impl FnMut(TermState)) -> SessionEnd {
+    ///
+    /// Calls `report_refusal` if the record cannot be read until somebody changes the setup.
+    async fn observe(
+        &self,
+        mut report: impl FnMut(TermState),
+        report_refusal: impl Fn(Cause),
+    ) -> SessionEnd {
         loop {
             match self.inspect().await {
                 // No pause runs until a client begins the term.
                 Ok(term) if term.id.is_none() => report(TermState::default()),
                 Ok(term) => report(term),
                 Err(cause) if cause.is_deposed() => return SessionEnd::Deposed,
+                Err(cause) if cause.is_lasting() => report_refusal(cause),
                 Err(_) => self.primary.session.liveness.wants_heartbeat.notify_one(),
             }
             sleep(LOOK_UP_GAP).await;
