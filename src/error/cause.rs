@@ -51,7 +51,7 @@ pub enum Cause {
     #[error("failover: this node grants locks again in {left:.1?} at the latest")]
     Failover { left: Duration },
     /// Waiters avoid such a node, because its clock would inflate their tokens (R8).
-    #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]
+    #[error("its clock is far ahead of the other nodes' (synchronize the clocks gradually)")]
     ClockAhead,
     #[error(transparent)]
     WrongServer(#[from] WrongServer),
@@ -240,7 +240,8 @@ pub enum WrongServer {
     #[error("the user lacks permission for `{0}`")]
     MissingRights(String),
     #[error(
-        "the user may not use this database (name another in the URL, or allow it with the ACL rule db=…)"
+        "the user may not use this database (check its number in the URL; if that is right, allow \
+         it with the ACL rule db=…)"
     )]
     ForbiddenDatabase,
     #[error("the server replicates whole scripts (set lua-replicate-commands yes)")]

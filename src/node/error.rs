@@ -125,7 +125,10 @@ pub(super) fn unknown(command: &str) -> Cause {
         return unsupported("the sentinel is too old (sentinels need version 6.2 or later)");
     }
     if command.starts_with("sentinel|") {
-        return unsupported("the server is not a sentinel (use a redis:// URL)");
+        return unsupported(
+            "the server is not a sentinel (check the port, usually 26379; if you have no \
+             sentinels, use a redis:// URL)",
+        );
     }
 
     match command {

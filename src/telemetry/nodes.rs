@@ -70,8 +70,8 @@ fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     };
     let help = "the server is connected but grants no locks: wait for the failover (READONLY), \
                 free some memory (OOM), make the disk writable (MISCONF), restore its replicas \
-                (NOREPLICAS), end the running script (BUSY), or grant access to the keys \
-                (NOPERM)";
+                (NOREPLICAS), end the running script (BUSY), or check key_prefix and the user's \
+                access to the keys (NOPERM)";
     warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
 }
 
@@ -239,7 +239,7 @@ pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
 /// Waiters avoid a node because of its clock.
 pub(crate) fn clock_ahead(node: &str) {
     let help = "this node grants no locks while a majority has earlier clocks: synchronize the \
-                clocks, and then restart it without its data";
+                clocks gradually, and then restart it without its data";
     warn!(target: TARGET, node, help, "node's clock is far ahead");
 }
 

@@ -175,7 +175,10 @@ async fn a_url_that_does_not_fit_the_servers_is_explained() {
     let primary = group.primary.address();
     assert_eq!(
         problem(format!("redis+sentinel://{primary}/{SERVICE}")).await,
-        format!("sentinel {primary}: the server is not a sentinel (use a redis:// URL)")
+        format!(
+            "sentinel {primary}: the server is not a sentinel (check the port, usually 26379; if \
+             you have no sentinels, use a redis:// URL)"
+        )
     );
 }
 

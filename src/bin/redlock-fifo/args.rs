@@ -538,7 +538,7 @@ impl NodeArgs {
         // `REDIS_URL` may name a different Redis, so only suggest it.
         if urls.is_empty() && env::var_os("REDIS_URL").is_some() {
             return Err(Failure::usage(
-                "no nodes: set LOCK_NODES, or pass --nodes \"$REDIS_URL\"",
+                "no nodes: set LOCK_NODES, or pass --nodes \"$REDIS_URL\" if your locks are there",
             ));
         }
         if urls.is_empty() {

@@ -114,7 +114,8 @@ fn for_refusal(code: &str) -> Advice {
         },
         "NOPERM" => Advice {
             check: "rights",
-            text: "Allow the keys ~PREFIX* and ~{PREFIX* with ACL SETUSER.",
+            text: "Check --key-prefix. If it is right, allow the keys ~PREFIX* and ~{PREFIX* with \
+                   ACL SETUSER.",
         },
         "OOM" => Advice {
             check: "writes",
@@ -173,7 +174,8 @@ fn for_outage(down: &Down) -> Advice {
         },
         Down::SharedId(_) => Advice {
             check: "sentinel",
-            text: "Give each sentinel an id of its own, and then run SENTINEL RESET on each.",
+            text: "Give each sentinel an id of its own, and then run SENTINEL RESET on each in \
+                   turn. Never reset them while a missing sentinel may still be running.",
         },
         Down::NoMajority { first: None, .. } => Advice {
             check: "reach",

@@ -346,7 +346,8 @@ fn check_clocks(servers: &[Examined], settings: &ClientSettings, report: &mut Re
 
     let grace = settings.restart_grace;
     if !grace.is_zero() && difference > grace / 2 {
-        let advice = "Synchronize the clocks. Beyond half of restart_grace, fencing tokens may go \
+        let advice = "Synchronize the clocks gradually; a jump can cause a second holder. While \
+                      they differ by more than half of restart_grace, fencing tokens may go \
                       backwards.";
         report.error("clocks", problem, advice);
     } else if difference > CLOCKS_APART {
