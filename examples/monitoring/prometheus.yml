@@ -1,4 +1,4 @@
-# Scrapes `cargo run -p monitoring` and evaluates the alerts.
+# Scrapes `cargo run --example monitoring` and evaluates the alerts.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

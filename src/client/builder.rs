@@ -340,9 +340,8 @@ impl Builder {
     /// The certificate authorities, one or more in PEM form, that the certificate of a `rediss://`
     /// server must come from. No others are trusted then. Needs the feature `tls`.
     ///
-    /// Defaults to those that the platform trusts (on Linux, the files that OpenSSL would read;
-    /// they can be named in `SSL_CERT_FILE`), because certificates of a public authority need no
-    /// setup.
+    /// Defaults to those that the platform trusts (on Linux, the files that OpenSSL would read),
+    /// because certificates of a public authority need no setup.
     ///
     /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the value is not a
     /// certificate, or if no node has a `rediss://` URL.

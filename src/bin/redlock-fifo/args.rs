@@ -274,6 +274,8 @@ Examples:
 A cron job that one of several hosts runs, while the others stay silent:
   redlock-fifo run nightly --no-wait --min-hold 5m --max-hold 23h --quiet -E 0 -- ./backup.sh
 
+Turn off your scheduler's retries, or retry inside the script. A job that fails also keeps the lock for --min-hold. A retry would find the lock taken and exit with 0, which hides the failure.
+
 A hung job or a leftover agent, such as gpg-agent, keeps the lock until --max-hold. Stop agents in the script. --max-hold also ends a job that is still working, so set it just below the job's period.
 
 Signals:
