@@ -31,7 +31,7 @@ pub enum Cause {
     /// One of the lock's keys has no expiry, or the wrong type.
     #[error(
         "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another \
-         application (unless it uses the key as a lock, set key_prefix)"
+         application (unless that program uses the key as a lock, set key_prefix)"
     )]
     NotALock,
     #[error("no longer has the lease")]

@@ -340,7 +340,7 @@ fn about(name: Option<&str>) -> String {
 /// The message of [`ErrorKind::Taken`].
 fn taken(is_foreign: bool) -> &'static str {
     if is_foreign {
-        "another program has set this key; unless it uses the key as a lock, set key_prefix"
+        "another program has set this key; unless that program uses the key as a lock, set key_prefix"
     } else {
         "another request holds it or waits for it"
     }
@@ -362,7 +362,7 @@ fn waiting(position: u64, holder_ttl: Option<Duration>, is_foreign: bool) -> Str
     if is_foreign {
         return format!(
             "{place}: the name is a Redis key that another program has set, for {left:.1?} more; \
-             unless it uses the key as a lock, set key_prefix"
+             unless that program uses the key as a lock, set key_prefix"
         );
     }
     format!("{place} (the lease in the way had {left:.1?} left, unless renewed); {ADVICE}")

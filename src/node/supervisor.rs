@@ -532,7 +532,7 @@ impl Supervisor {
             log.term(&term, self.context.clock.now());
             self.publish_term(primary, term);
         };
-        // As an outage, one node's refusal does not keep the client from using the others.
+        // Report a refusal as an outage, so that `connect` still succeeds with the other nodes.
         let on_refusal =
             |cause: Cause| self.publish(Err(cause.into_outage()), TermState::default());
 

@@ -41,7 +41,7 @@ async fn a_name_that_is_also_a_cache_key_is_explained() {
 
 /// With a prefix, this client would no longer respect the other library's lock.
 #[tokio::test(start_paused = true)]
-async fn a_prefix_is_advised_only_for_a_key_that_is_no_lock() {
+async fn the_advice_to_set_a_prefix_excepts_another_librarys_lock() {
     let other_locks: [&[&str]; 3] = [
         &["SET", "r", "token", "PX", "300000"],
         &["SET", "r", "token"],
@@ -56,7 +56,7 @@ async fn a_prefix_is_advised_only_for_a_key_that_is_no_lock() {
         let try_error = redlock.try_lock("r", TTL).await.unwrap_err();
         let wait_error = redlock.lock("r", TTL).await.unwrap_err();
         for error in [try_error, wait_error] {
-            let advice = "unless it uses the key as a lock, set key_prefix";
+            let advice = "unless that program uses the key as a lock, set key_prefix";
             assert!(error.to_string().contains(advice), "{error}");
         }
     }

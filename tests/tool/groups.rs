@@ -154,7 +154,7 @@ async fn a_user_who_may_not_read_the_term_record_is_told_so() {
         format!("redis+sentinel://{hosts}/locks"),
         shard.url(),
     ];
-    // Each keeps trying for six node timeouts.
+    // Start the tools together, because each one keeps trying for 18 s.
     let tools = urls.map(|url| start(&[], &["show", "r", "--nodes", &url, "--node-timeout", "3s"]));
 
     for tool in tools {

@@ -274,7 +274,7 @@ Examples:
 A cron job that one of several hosts runs, while the others stay silent:
   redlock-fifo run nightly --no-wait --min-hold 5m --max-hold 23h --quiet -E 0 -- ./backup.sh
 
-Turn off your scheduler's retries, or retry inside the script. A job that fails also keeps the lock for --min-hold. A retry would find the lock taken and exit with 0, which hides the failure.
+For such a job, turn off your scheduler's retries. --min-hold applies even if the job fails, so a retry would find the lock taken and exit with 0, which hides the failure. Retry inside the script instead.
 
 A hung job or a leftover agent, such as gpg-agent, keeps the lock until --max-hold. Stop agents in the script. --max-hold also ends a job that is still working, so set it just below the job's period.
 
@@ -368,7 +368,7 @@ pub(crate) struct RunArgs {
     /// crashes, the processes that it left are ended
     #[arg(long)]
     pub(crate) single_child: bool,
-    /// A text that `list`, `show` and `top` display with this request. It may be empty
+    /// A text that `list`, `show` and `top` display with this request
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
     /// How long the lock stays taken if this machine fails. The command is sure to survive an outage
@@ -540,7 +540,8 @@ impl NodeArgs {
         // `REDIS_URL` may name a different Redis, so only suggest it.
         if urls.is_empty() && env::var_os("REDIS_URL").is_some() {
             return Err(Failure::usage(
-                "no nodes: set LOCK_NODES, or pass --nodes \"$REDIS_URL\" if your locks are there",
+                "no nodes: set LOCK_NODES, or pass --nodes \"$REDIS_URL\" if that Redis has your \
+                 locks",
             ));
         }
         if urls.is_empty() {

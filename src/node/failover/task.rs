@@ -422,7 +422,7 @@ impl Task<'_> {
     /// For a client that takes no locks: polls the term record, and reports whether a failover has
     /// paused locks. The client does not join the term, so no failover has to wait for it.
     ///
-    /// Calls `report_refusal` if the record cannot be read until somebody changes the setup.
+    /// Calls `report_refusal` for errors that a retry cannot fix, such as a missing permission.
     async fn observe(
         &self,
         mut report: impl FnMut(TermState),

@@ -174,8 +174,8 @@ fn for_outage(down: &Down) -> Advice {
         },
         Down::SharedId(_) => Advice {
             check: "sentinel",
-            text: "Give each sentinel an id of its own, and then run SENTINEL RESET on each in \
-                   turn. Never reset them while a missing sentinel may still be running.",
+            text: "Give each sentinel an id of its own. Make sure that any unreachable sentinel \
+                   has stopped for good. Then run SENTINEL RESET on one sentinel at a time.",
         },
         Down::NoMajority { first: None, .. } => Advice {
             check: "reach",

@@ -158,7 +158,7 @@ pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Op
     }
     let Some(peer) = clients.iter().find(|client| client.shares_locks(own)) else {
         return Some(format!(
-            "{OTHER_LOCKS}; to use theirs, set LOCK_KEY_PREFIX and LOCK_NODES as they do"
+            "{OTHER_LOCKS}; if you want their locks, use their LOCK_KEY_PREFIX and LOCK_NODES"
         ));
     };
 

@@ -204,7 +204,7 @@ impl Holder<'_> {
         if args.no_wait {
             request = request.wait_for_servers(args.server_timeout());
         }
-        // An unset variable gives an empty label, which the library would refuse.
+        // `--label "$USER"` is empty if `USER` is unset, and the library refuses an empty label.
         if let Some(label) = &args.label
             && !label.is_empty()
         {
