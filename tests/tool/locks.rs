@@ -400,6 +400,9 @@ async fn the_commands_in_the_manual_work() {
             .await
             .expect("free");
 
+        let inspection = web.admin().inspect(&name).await.expect("a quorum");
+        let command = command.replace("'ID'", inspection.holders()[0].id());
+
         let mut args: Vec<&str> = command.split(' ').collect();
         args.push(&name);
         let (told, code) = ask(&servers, &args);

@@ -222,6 +222,9 @@ pub(crate) struct Revoke {
     /// The first waiter gets the lock at its next poll. If the old holder is still alive, it can
     /// keep working alongside the new one until it learns of the loss, for up to a third of its
     /// ttl. Only a store that checks fencing tokens will reject its writes.
+    ///
+    /// Also pass the dead holder's id to --holder, because the lock may have a new holder by now.
+    /// `show` prints that id; put it in single quotes.
     #[arg(long)]
     pub(crate) now: bool,
     /// The holder to revoke: its id, the start of its id, or its client name (default: the only

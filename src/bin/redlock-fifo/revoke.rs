@@ -93,8 +93,8 @@ fn consequence(args: &args::Revoke, holder: Option<&RequestInfo>) -> String {
     let with_min_hold = holder.filter(|holder| !holder.min_hold().is_zero());
     match with_min_hold {
         Some(holder) => format!(
-            "The lock stays taken for {:.0?}, the rest of its min_hold. Once the job has ended, you \
-             can free the lock with --now, and the job may then run again.",
+            "The lock has a min_hold, and stays taken for another {:.0?}. If the job has ended and \
+             may run again, see --now in `revoke --help`.",
             holder.remaining()
         ),
         None => AFTER_TTL.to_owned(),
@@ -121,7 +121,7 @@ fn choose_holder<'a>(
     };
 
     if holder.is_revoked() && !args.now {
-        let reason = "already revoked; wait for its ttl, or use --now if the holder is dead";
+        let reason = "already revoked; the lease ends when its ttl expires";
         return Err(reason.to_owned());
     }
     Ok(holder.id())
