@@ -232,7 +232,8 @@ impl Builder {
     /// its key. Use the same value in all clients. A brace in it must belong to a whole `{hash tag}`.
     ///
     /// Defaults to none, so that this crate and other Redlock clients exclude each other under the
-    /// same names.
+    /// same names. If you are replacing another Redis lock, read
+    /// [*Migrating*](crate::docs::migrating) before you set a prefix.
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.key_prefix = prefix.into();
         self
