@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. The manual's page "Monitoring" explains the metrics. Route by `severity`: `page` should
+# Alert rules for Prometheus. The manual's page "Operating" explains the metrics. Route by `severity`: `page` should
 # wake someone, and `ticket` can wait until morning. Scrape at least every 30 seconds.
 #
 # Where a rule on an increase has a `for`, its range is shorter than the `for`. Otherwise one event would fire it.
