@@ -137,29 +137,35 @@ async fn the_password_from_the_environment_is_for_the_primary_and_not_for_its_se
     .await;
 }
 
+/// Limits the user of `primary` to a prefix, and runs the program at `url` without that prefix.
+fn names_the_refusal(primary: &Server, url: &str) {
+    primary.run("ACL SETUSER default resetkeys ~billing:* ~{billing:*");
+
+    // The program keeps trying for six node timeouts.
+    let args = ["show", "r", "--nodes", url, "--node-timeout", "3s"];
+    let (_, complaints, code) = outcome(start(&[], &args));
+    assert!(complaints.contains("NOPERM"), "{complaints}");
+    assert_eq!(code, Some(69));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_who_may_not_read_the_term_record_is_told_so() {
+async fn a_missing_permission_is_named_on_a_primary_with_a_replica() {
     let primary = Server::start_tcp(&[]);
     let replica = Server::start_tcp(&[]);
     replica.follow(&primary).await;
+    names_the_refusal(&primary, &primary.url());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_permission_is_named_in_a_cluster() {
+    let server = cluster().await;
+    names_the_refusal(&server, &server.url());
+}
+
+#[test]
+fn a_missing_permission_is_named_behind_sentinels() {
+    let primary = Server::start_tcp(&[]);
     let sentinels = sentinels(&primary);
-    let shard = cluster().await;
-    for server in [&primary, &shard] {
-        server.run("ACL SETUSER default resetkeys ~billing:* ~{billing:*");
-    }
-
     let hosts = sentinels.each_ref().map(host).join(",");
-    let urls = [
-        primary.url(),
-        format!("redis+sentinel://{hosts}/locks"),
-        shard.url(),
-    ];
-    // Start the tools together, because each one keeps trying for 18 s.
-    let tools = urls.map(|url| start(&[], &["show", "r", "--nodes", &url, "--node-timeout", "3s"]));
-
-    for tool in tools {
-        let (_, complaints, code) = outcome(tool);
-        assert!(complaints.contains("NOPERM"), "{complaints}");
-        assert_eq!(code, Some(69));
-    }
+    names_the_refusal(&primary, &format!("redis+sentinel://{hosts}/locks"));
 }
