@@ -4,7 +4,12 @@
 
 use futures::future::join_all;
 
-use crate::{BuildError, Builder, FifoRedlock, admin::Admin, node::probe};
+use crate::{
+    BuildError, Builder, FifoRedlock, NodeError,
+    admin::Admin,
+    node::probe,
+    proto::id::{Origin, TAKEN_AWAY, original_id},
+};
 pub use crate::{
     error::{Cause, Down, Role, WrongServer},
     node::probe::{
@@ -13,6 +18,19 @@ pub use crate::{
     },
     settings::parse_duration,
 };
+
+/// The value of a lock's key while readers hold it; see `scripts/locks.lua`.
+const SHARED: &str = "redlock-fifo:shared";
+
+/// Whether `id` is a value that this crate writes, rather than another program's lock or data.
+pub fn is_ours(id: &str) -> bool {
+    id == TAKEN_AWAY || id == SHARED || Origin::of(original_id(id)).is_some()
+}
+
+/// Whether the node has found a key that cannot be a lock, such as a hash.
+pub fn is_not_a_lock(error: &NodeError) -> bool {
+    error.cause == Cause::NotALock
+}
 
 /// The name that the client of `builder` would give its connections.
 pub fn connection_name(builder: &Builder) -> String {

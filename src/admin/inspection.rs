@@ -177,7 +177,7 @@ impl RequestInfo {
     }
 
     /// The [`client_name`](crate::Builder::client_name) of the requesting client; `None` if another
-    /// Redlock client wrote the key.
+    /// program has set the key, and for a [placeholder](Self::is_revoked).
     pub fn client_name(&self) -> Option<&str> {
         Some(Origin::of(&self.id)?.client_name)
     }

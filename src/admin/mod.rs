@@ -151,8 +151,12 @@ impl Admin {
     ///
     /// Each node compares the id first, so a newer lease is left alone. The holder sees
     /// [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. `handoff` decides
-    /// when the next waiter may get the lock. This cannot remove a waiter from the queue, or
-    /// another Redlock client's value that is not UTF-8.
+    /// when the next waiter may get the lock. This cannot remove a waiter from the queue.
+    ///
+    /// **Revoke only a holder that has a [`client_name`](RequestInfo::client_name).** `inspect`
+    /// reports any expiring string under the lock's key as a holder, and this call overwrites or
+    /// deletes that string. It may be your data, if this client lacks the right `key_prefix`. It
+    /// may also be another library's lock, whose holder would keep working beside the next one.
     ///
     /// # Cancel safety
     ///
@@ -175,7 +179,10 @@ impl Admin {
     /// let guard = redlock.lock("deploy", Duration::from_secs(10)).await?;
     /// let admin = redlock.admin();
     /// for holder in admin.inspect("deploy").await?.holders() {
-    ///     assert!(admin.revoke("deploy", holder.id(), Handoff::AfterTtl).await?);
+    ///     // Leave another program's key alone.
+    ///     if holder.client_name().is_some() {
+    ///         assert!(admin.revoke("deploy", holder.id(), Handoff::AfterTtl).await?);
+    ///     }
     /// }
     /// assert_eq!(guard.lost().await, LeaseLost::Revoked);
     /// # Ok(())

@@ -178,11 +178,16 @@ impl fmt::Debug for HolderId {
 /// The uuid of a stored id. The placeholder of a shared vote has the uuid of the request that it
 /// stands in for.
 pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
+    let (uuid, _) = original_id(id).split_once(':')?;
+    uuid.parse().ok()
+}
+
+/// The id that the placeholder of a shared vote has replaced. Any other id is returned as it is.
+pub(crate) fn original_id(id: &str) -> &str {
     let replaced_id = id
         .strip_prefix(TAKEN_AWAY)
         .and_then(|rest| rest.strip_prefix(':'));
-    let (uuid, _) = replaced_id.unwrap_or(id).split_once(':')?;
-    uuid.parse().ok()
+    replaced_id.unwrap_or(id)
 }
 
 /// The client that made a request, and the time of the request.

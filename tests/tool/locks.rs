@@ -463,7 +463,7 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
 
     let node = |place: usize| format!("  ! {}: ", seen.nodes().nth(place).expect("a node").0);
     servers[1].command(&["SET", "nightly", "somebody else", "PX", "600000"]);
-    let other = node(1) + "held by somebody else, 1 waiting";
+    let other = node(1) + "held by another program that has set the key, 1 waiting";
     assert_eq!(differing(), [other.as_str()]);
 
     servers[2].kill();

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod doctor;
+mod foreign;
 mod groups;
 mod locks;
 mod readers;

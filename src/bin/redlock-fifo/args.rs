@@ -210,9 +210,11 @@ pub(crate) enum Action {
 /// No one else gets the lock until the holder's remaining ttl has expired, so there are never two
 /// holders. The holder is notified, or learns of the loss at its next renewal.
 ///
-/// A lease that begins in the meantime is not affected. The exit code is 0 if a majority of the
-/// nodes has ended the lease, 1 if that holder had no lease, and 69 if too few nodes replied to
-/// tell.
+/// A lease that begins in the meantime is not affected. Neither is a key that another program has
+/// set, such as your data or another library's lock.
+///
+/// The exit code is 0 if a majority of the nodes has ended the lease, 1 if there was no such lease,
+/// and 69 if too few nodes replied to tell.
 #[derive(clap::Args)]
 pub(crate) struct Revoke {
     /// The name of the lock or semaphore

@@ -2,7 +2,11 @@
 
 use std::io;
 
-use redlock_fifo::admin::{Admin, Handoff, RequestInfo};
+use redlock_fifo::{
+    Error, ErrorKind,
+    admin::{Admin, Handoff, Inspection, RequestInfo},
+    unstable::{is_not_a_lock, is_ours},
+};
 
 use crate::{
     args,
@@ -15,11 +19,23 @@ const AFTER_TTL: &str = "The holder will find out at its next renewal. The next 
                          lock when the ttl expires.";
 const NOW: &str = "The first waiter gets the lock at its next poll. If the old holder is alive, it \
                    keeps working until its next renewal fails.";
+const FOREIGN_KEY: &str = "not revoked, because another program has set the key. If your clients \
+                           use a prefix, pass it as --key-prefix. If the key is another library's \
+                           lock, stop its holder first. Then let the lock expire, or free it with \
+                           that library.";
 
 /// Ends the lease of the holder that `args` names, and returns the exit code.
 pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Failure> {
     let name = &args.name;
-    let inspection = admin.inspect(name).await?;
+    let inspection = match admin.inspect(name).await {
+        Ok(inspection) => inspection,
+        Err(error) if is_due_to_foreign_keys(&error) => {
+            print_json_if_asked(&args, None, false)?;
+            let message = format!("{}: {FOREIGN_KEY}", plain(name));
+            return Err(Failure::new(NOTHING, message));
+        }
+        Err(error) => return Err(error.into()),
+    };
 
     let id = match choose_holder(&args, inspection.holders()) {
         Ok(id) => id,
@@ -34,7 +50,8 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
     } else {
         Handoff::AfterTtl
     };
-    let is_revoked = admin.revoke(name, id, handoff).await?;
+    // The nodes would overwrite or delete any value that equals `id`, even another program's data.
+    let is_revoked = is_ours(id) && admin.revoke(name, id, handoff).await?;
     print_json_if_asked(&args, Some(id), is_revoked)?;
     if !is_revoked {
         let reason = format!("{} does not hold the lock", plain(id));
@@ -52,6 +69,22 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
         print(&format!("{}: {summary}\n{consequence}\n", plain(name)))?;
     }
     Ok(0)
+}
+
+/// Whether keys that cannot be locks leave too few nodes for a quorum.
+fn is_due_to_foreign_keys(error: &Error) -> bool {
+    let ErrorKind::NoQuorum {
+        nodes,
+        needed,
+        failures,
+        ..
+    } = error.kind()
+    else {
+        return false;
+    };
+
+    let foreign_keys = failures.iter().filter(|failure| is_not_a_lock(failure));
+    needed + foreign_keys.count() > *nodes
 }
 
 /// With `--json`, prints the outcome. Scripts get this object even if nothing was revoked.
@@ -79,9 +112,28 @@ async fn not_revoked(admin: &Admin, name: &str, reason: &str) -> Failure {
         Err(error) => return error.into(),
     };
 
+    // A holder of ours shows that the prefix is right, so the advice on prefixes would mislead.
+    let has_our_holder = inspection
+        .holders()
+        .iter()
+        .any(|holder| is_ours(holder.id()));
+    let reason = if has_foreign_key(&inspection) && !has_our_holder {
+        FOREIGN_KEY
+    } else {
+        reason
+    };
+
     let state = describe(name, &inspection, Ids::Shown);
     let message = format!("{}: {reason}\n{}", plain(name), state.trim_end());
     Failure::new(NOTHING, message)
+}
+
+/// Whether another program has set the lock's key on any node.
+fn has_foreign_key(inspection: &Inspection) -> bool {
+    inspection.nodes().any(|(_, view)| match view {
+        Ok(view) => view.holders().iter().any(|vote| !is_ours(vote.id())),
+        Err(error) => is_not_a_lock(error),
+    })
 }
 
 /// Tells the operator when the lock is free, now that the lease of `holder` has been revoked.
@@ -109,6 +161,7 @@ fn choose_holder<'a>(
     let wanted = args.holder.as_deref();
     let candidates: Vec<&RequestInfo> = holders
         .iter()
+        .filter(|holder| is_ours(holder.id()))
         .filter(|holder| wanted.is_none_or(|wanted| is_named_by(holder, wanted)))
         .collect();
 

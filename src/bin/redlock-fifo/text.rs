@@ -9,7 +9,7 @@ use std::{
 use redlock_fifo::{
     Error,
     admin::{Inspection, Mode, RequestInfo},
-    unstable::WrongServer,
+    unstable::{WrongServer, is_ours},
 };
 
 /// Prints to stdout. Unlike `print!`, this does not panic if stdout is closed.
@@ -135,8 +135,11 @@ pub(crate) fn counted(number: u64, noun: &str) -> String {
     format!("{number} {noun}{ending}")
 }
 
-/// A request's client name and label, or its id if another Redlock client wrote it.
+/// A request's client name and label. Another program's value is left out, because it may be data.
 fn named(request: &RequestInfo) -> String {
+    if !is_ours(request.id()) {
+        return "another program that has set the key".into();
+    }
     if request.is_revoked() {
         return "nobody (revoked)".into();
     }
@@ -227,8 +230,8 @@ fn holder_lines(holders: &[RequestInfo], ids: Ids) -> String {
 
 fn id_line(request: &RequestInfo, ids: Ids) -> String {
     match ids {
-        Ids::Shown => format!("     id {}\n", plain(request.id())),
-        Ids::Hidden => String::new(),
+        Ids::Shown if is_ours(request.id()) => format!("     id {}\n", plain(request.id())),
+        _ => String::new(),
     }
 }
 
