@@ -8,7 +8,7 @@ use crate::{
     BuildError, Builder, FifoRedlock, NodeError,
     admin::Admin,
     node::probe,
-    proto::id::{Origin, TAKEN_AWAY, original_id},
+    proto::id::{Origin, TAKEN_AWAY, original_id, uuid_of},
 };
 pub use crate::{
     error::{Cause, Down, Role, WrongServer},
@@ -25,6 +25,15 @@ const SHARED: &str = "redlock-fifo:shared";
 /// Whether `id` is a value that this crate writes, rather than another program's lock or data.
 pub fn is_ours(id: &str) -> bool {
     id == TAKEN_AWAY || id == SHARED || Origin::of(original_id(id)).is_some()
+}
+
+/// Cuts `id` off after its uuid, so that it has no name or label that a shell could interpret.
+/// A value without a uuid stays whole.
+pub fn short_id(id: &str) -> &str {
+    match original_id(id).split_once(':') {
+        Some((_, rest)) if uuid_of(id).is_some() => &id[..id.len() - rest.len() - 1],
+        _ => id,
+    }
 }
 
 /// Whether the node has found a key that cannot be a lock, such as a hash.

@@ -22,7 +22,7 @@ use test_support::{
     until_in_queue_for, urls,
 };
 
-use super::{command, outcome, start};
+use super::{command, ids::uuid_of, outcome, start};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -142,12 +142,9 @@ async fn one_lock_is_shown_with_its_queue() {
         lines[1].starts_with("  held by web-1 [job 7], asked "),
         "{told}"
     );
-    assert_eq!(
-        lines[2].trim(),
-        format!("id {}", holder.replace('\t', "\\t"))
-    );
+    assert_eq!(lines[2].trim(), format!("id {}", uuid_of(holder)));
     assert!(lines[3].starts_with("  1. web-1, asked "), "{told}");
-    assert_eq!(lines[4].trim(), format!("id {waiter}"));
+    assert_eq!(lines[4].trim(), format!("id {}", uuid_of(waiter)));
 
     servers[2].kill();
     let (told, code) = read(&servers, &["show", "nightly"]);
@@ -274,9 +271,9 @@ async fn a_lock_can_be_revoked_at_once_and_only_from_its_holder() {
     );
 }
 
-/// The id of a request with a label contains a tab, which `show` escapes.
+/// The id of a request with a label contains a tab, which JSON escapes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_id_can_be_copied_from_show_to_revoke() {
+async fn a_whole_id_can_be_copied_from_json_to_revoke() {
     let servers = servers(1);
     let guard = client(&servers)
         .await
@@ -285,13 +282,9 @@ async fn an_id_can_be_copied_from_show_to_revoke() {
         .await
         .expect("free");
 
-    let (shown, _) = ask(&servers, &["show", "nightly"]);
-    let id = shown
-        .lines()
-        .nth(2)
-        .expect("an id")
-        .trim()
-        .trim_start_matches("id ");
+    let (shown, _) = read(&servers, &["show", "nightly"]);
+    let quoted_id = shown["holders"][0]["id"].to_string();
+    let id = quoted_id.trim_matches('"');
 
     // An unset shell variable gives an empty prefix, which would match every id.
     assert_eq!(
@@ -401,7 +394,7 @@ async fn the_commands_in_the_manual_work() {
             .expect("free");
 
         let inspection = web.admin().inspect(&name).await.expect("a quorum");
-        let command = command.replace("'ID'", inspection.holders()[0].id());
+        let command = command.replace("'ID'", uuid_of(inspection.holders()[0].id()));
 
         let mut args: Vec<&str> = command.split(' ').collect();
         args.push(&name);

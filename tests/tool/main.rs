@@ -6,6 +6,7 @@
 mod doctor;
 mod foreign;
 mod groups;
+mod ids;
 mod locks;
 mod readers;
 #[cfg(target_os = "linux")]

@@ -12,6 +12,7 @@ use test_support::{Attempt, Server, client, eventually, residue, servers, until_
 
 use super::{
     command, first_line,
+    ids::uuid_of,
     locks::{ask, named, outline, read},
     outcome, start,
 };
@@ -65,11 +66,6 @@ fn token(child: &mut Child) -> u64 {
         .trim()
         .parse()
         .expect("a token")
-}
-
-/// An id as the tool prints it.
-fn escaped(id: &str) -> String {
-    id.replace('\t', "\\t")
 }
 
 fn column(rows: &Value, field: &str) -> Value {
@@ -158,13 +154,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
     let lines = outline(&servers, &["show", NAME]);
     assert_eq!(
         lines[1..6],
-        [
-            held[0],
-            held[1],
-            &escaped(&first),
-            held[2],
-            &escaped(&second)
-        ]
+        [held[0], held[1], uuid_of(&first), held[2], uuid_of(&second)]
     );
     assert_eq!([&lines[6], &lines[8]], [&top[4], &top[5]]);
 
@@ -213,12 +203,12 @@ async fn a_lease_is_revoked_only_from_the_reader_that_is_named() {
     );
 
     for (guard, id) in readers {
-        assert!(complaint.contains(&escaped(&id)), "{complaint}");
+        assert!(complaint.contains(uuid_of(&id)), "{complaint}");
         guard.verify().await.expect("held");
         assert!(writer.acquire().now_or_never().is_none(), "S6");
         let (told, code) = ask(&servers, &["revoke", NAME, "--now", "--holder", &id]);
         assert_eq!(code, Some(0));
-        assert!(told.contains(&escaped(&id)), "{told}");
+        assert!(told.contains(uuid_of(&id)), "{told}");
         assert_eq!(
             guard.verify().await.unwrap_err().kind(),
             &ErrorKind::Lost(LeaseLost::Revoked)

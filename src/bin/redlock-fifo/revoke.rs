@@ -5,7 +5,7 @@ use std::io;
 use redlock_fifo::{
     Error, ErrorKind,
     admin::{Admin, Handoff, Inspection, RequestInfo},
-    unstable::{is_not_a_lock, is_ours},
+    unstable::{is_not_a_lock, is_ours, short_id},
 };
 
 use crate::{
@@ -37,7 +37,7 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
         Err(error) => return Err(error.into()),
     };
 
-    let id = match choose_holder(&args, inspection.holders()) {
+    let id = match choose_holder(&args, &inspection) {
         Ok(id) => id,
         Err(reason) => {
             print_json_if_asked(&args, None, false)?;
@@ -54,7 +54,7 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
     let is_revoked = is_ours(id) && admin.revoke(name, id, handoff).await?;
     print_json_if_asked(&args, Some(id), is_revoked)?;
     if !is_revoked {
-        let reason = format!("{} does not hold the lock", plain(id));
+        let reason = format!("{} does not hold the lock", plain(short_id(id)));
         return Err(not_revoked(admin, name, &reason).await);
     }
 
@@ -63,7 +63,7 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
         let summary = if holder.is_some_and(RequestInfo::is_revoked) {
             "removed the lease that had already been revoked".to_owned()
         } else {
-            format!("revoked the lease of {}", plain(id))
+            format!("revoked the lease of {}", short_id(id))
         };
         let consequence = consequence(&args, holder);
         print(&format!("{}: {summary}\n{consequence}\n", plain(name)))?;
@@ -156,14 +156,10 @@ fn consequence(args: &args::Revoke, holder: Option<&RequestInfo>) -> String {
 /// The id to revoke, or the reason why there is none.
 fn choose_holder<'a>(
     args: &'a args::Revoke,
-    holders: &'a [RequestInfo],
+    inspection: &'a Inspection,
 ) -> Result<&'a str, String> {
     let wanted = args.holder.as_deref();
-    let candidates: Vec<&RequestInfo> = holders
-        .iter()
-        .filter(|holder| is_ours(holder.id()))
-        .filter(|holder| wanted.is_none_or(|wanted| is_named_by(holder, wanted)))
-        .collect();
+    let candidates = candidates(inspection, wanted);
 
     let holder = match candidates[..] {
         [holder] => holder,
@@ -180,20 +176,38 @@ fn choose_holder<'a>(
     Ok(holder.id())
 }
 
+/// Our holders that `wanted` names, or all of them if it is `None`.
+fn candidates<'a>(inspection: &'a Inspection, wanted: Option<&str>) -> Vec<&'a RequestInfo> {
+    // A printed id names exactly one holder. If a node has failed since then, only the views of the
+    // other nodes may list that holder.
+    let views = inspection.nodes().filter_map(|(_, view)| view.ok());
+    let votes = views.flat_map(Inspection::holders);
+    for holder in votes {
+        if is_ours(holder.id()) && wanted == Some(short_id(holder.id())) {
+            return vec![holder];
+        }
+    }
+
+    inspection
+        .holders()
+        .iter()
+        .filter(|holder| is_ours(holder.id()))
+        .filter(|holder| wanted.is_none_or(|wanted| is_named_by(holder, wanted)))
+        .collect()
+}
+
 /// Whether `text` is the start of the holder's id, or its client name.
 fn is_named_by(holder: &RequestInfo, text: &str) -> bool {
-    // The user may have copied the id from `show`, which escapes control characters such as the tab
-    // before a label.
+    // The user may have copied the id from JSON, which escapes the tab before a label.
     let starts_id = plain(holder.id()).starts_with(&plain(text));
     starts_id || holder.client_name() == Some(text)
 }
 
-/// Lists the ids among which the user must choose. The first part of an id is enough to name it.
+/// Lists the ids among which the user must choose.
 fn ambiguous(holders: &[&RequestInfo]) -> String {
     let mut message = "there are several holders; pass one of these ids to --holder:".to_owned();
     for holder in holders {
-        let id = holder.id().split(':').next().unwrap_or_default();
-        message += &format!("\n  {}  {}", plain(id), detailed(holder));
+        message += &format!("\n  {}  {}", short_id(holder.id()), detailed(holder));
     }
     message
 }

@@ -9,7 +9,7 @@ use std::{
 use redlock_fifo::{
     Error,
     admin::{Inspection, Mode, RequestInfo},
-    unstable::{WrongServer, is_ours},
+    unstable::{WrongServer, is_ours, short_id},
 };
 
 /// Prints to stdout. Unlike `print!`, this does not panic if stdout is closed.
@@ -230,7 +230,7 @@ fn holder_lines(holders: &[RequestInfo], ids: Ids) -> String {
 
 fn id_line(request: &RequestInfo, ids: Ids) -> String {
     match ids {
-        Ids::Shown if is_ours(request.id()) => format!("     id {}\n", plain(request.id())),
+        Ids::Shown if is_ours(request.id()) => format!("     id {}\n", short_id(request.id())),
         _ => String::new(),
     }
 }
