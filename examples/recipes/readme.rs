@@ -44,7 +44,7 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
         Err(_redis_is_down) => return StatusCode::SERVICE_UNAVAILABLE,
     };
 
-    // The task goes on if the caller hangs up.
+    // Without this task, a caller that hangs up would release the lock in mid-payment.
     let payment = tokio::spawn(settle(id, guard));
     payment.await.expect("the payment has panicked")
 }

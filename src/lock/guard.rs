@@ -160,7 +160,9 @@ impl LockGuard {
     ///
     /// # Cancel safety
     ///
-    /// Dropping this future drops `work` and releases the lock in the background.
+    /// Dropping this future drops `work` and releases the lock in the background. Anything that
+    /// `work` has spawned or sent goes on without the lock, so a handler needs
+    /// [a task that keeps the guard](crate::LockRequest#keep-the-guard).
     ///
     /// # Errors
     ///
@@ -365,7 +367,8 @@ impl fmt::Debug for LockGuard {
 ///
 /// # Examples
 ///
-/// Nothing can stop a blocking task from outside, so it checks the lease between its steps:
+/// Nothing can stop a blocking task from outside, so it checks the lease between its steps. The
+/// outer task [keeps the guard](crate::LockRequest#keep-the-guard) if this code is cancelled.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -373,8 +376,8 @@ impl fmt::Debug for LockGuard {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
 /// # fn export(_page: u32, _token: u64) -> std::io::Result<()> { Ok(()) }
-/// let request = redlock.lock("export", Duration::from_secs(10));
-/// let pages = request.run(|lease| {
+/// let guard = redlock.lock("export", Duration::from_secs(10)).await?;
+/// let work = guard.run(|lease| {
 ///     tokio::task::spawn_blocking(move || {
 ///         for page in (0..100).take_while(|_| lease.is_held()) {
 ///             export(page, lease.fencing_token())?;
@@ -382,8 +385,10 @@ impl fmt::Debug for LockGuard {
 ///         std::io::Result::Ok(())
 ///     })
 /// });
-/// // The lease, the task and the work can each fail.
-/// pages.await???;
+/// let outcome = tokio::spawn(work).await?;
+///
+/// // The lease, the blocking task and the export can each fail.
+/// outcome???;
 /// # Ok(())
 /// # }
 /// ```

@@ -60,6 +60,21 @@ use crate::{
 ///
 /// [`run`](Self::run) avoids all of them, because it starts your work only under the lock.
 ///
+/// **The guard must also outlive the work.** If a caller hangs up, axum drops its handler. That
+/// releases the handler's lock, even under `run`. But a `spawn_blocking` closure, a spawned task or
+/// a statement that the database has received goes on, and overlaps with the next holder's work.
+///
+/// So wait for the guard in the handler, where a hang-up frees the place in the queue. Then give
+/// the guard and the work a task of their own, with `tokio::spawn(guard.run(work))`. The work must
+/// await everything that it starts.
+///
+/// - A `timeout` or `select!` around the work also releases the lock early, even inside the task.
+///   To reply sooner, put it around the task's `JoinHandle`, and do not abort the task.
+/// - A `move` closure or an `async move` block takes the guard only if it uses the guard, and
+///   `let _ = guard` does not count. Otherwise the guard stays in the handler, without a warning.
+/// - Blocking work needs the same task. `run` cannot stop such work if the lease is lost, so the
+///   work must also check its [`Lease`], as that type's example does.
+///
 /// # Cancel safety
 ///
 /// Dropping this future leaves no ticket and no lock behind, but loses the place in the queue; use
@@ -256,7 +271,9 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// Dropping this future drops `work` and releases the lock in the background.
+    /// Dropping this future drops `work` and releases the lock in the background. Anything that
+    /// `work` has spawned or sent goes on without the lock, so a handler needs
+    /// [a task that keeps the guard](Self#keep-the-guard).
     ///
     /// # Errors
     ///
@@ -400,7 +417,8 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// Dropping this future drops `work`, and the next candidate leads.
+    /// Dropping this future drops `work`, and the next candidate leads. Anything that `work` has
+    /// spawned or sent [goes on without the lock](Self#keep-the-guard).
     ///
     /// # Errors
     ///

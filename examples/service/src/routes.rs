@@ -38,7 +38,8 @@ async fn top_up(
         () = no_time_left(&app) => return Err(Failure::NotStarted),
     };
 
-    // A payment must not stop halfway if the caller hangs up, so it gets a task of its own.
+    // Without a task of its own, a hang-up would stop the payment halfway, and release the lock
+    // while a write is still under way.
     let work = guard.run(move |lease| pay(app.store, lease, account, cents));
     let finished = tokio::spawn(work).await;
     let finished = finished.map_err(|_panic| Failure::Unfinished)?;
