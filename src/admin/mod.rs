@@ -218,12 +218,12 @@ impl fmt::Debug for Admin {
 #[non_exhaustive]
 pub enum Handoff {
     /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next
-    /// renewal, so there is never a second holder. Until the ttl ends, [`Admin::inspect`] shows a
-    /// [placeholder](RequestInfo::is_revoked).
+    /// renewal, so the two leases never overlap. However, the holder's
+    /// [work may go on](crate::docs::guarantees#what-breaks-them-in-practice), even under `run`.
+    /// Until the ttl ends, [`Admin::inspect`] shows a [placeholder](RequestInfo::is_revoked).
     AfterTtl,
-    /// At once. If the old holder is still alive, it keeps working beside the new one until its
-    /// next renewal fails, for up to a third of its ttl. Use this for holders that are known to be
-    /// dead.
+    /// At once. If the old holder is still alive, it can take a third of its ttl to learn of the
+    /// loss, and its work may go on for longer. Use this for holders that are known to be dead.
     Now,
 }
 

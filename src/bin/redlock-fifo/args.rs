@@ -207,8 +207,9 @@ pub(crate) enum Action {
 
 /// End the lease of a holder
 ///
-/// No one else gets the lock until the holder's remaining ttl has expired, so there are never two
-/// holders. The holder is notified, or learns of the loss at its next renewal.
+/// No one else gets the lock until the holder's remaining ttl has expired. The holder is notified,
+/// or learns of the loss at its next renewal. Its work may still go on beside the next holder's, so
+/// stop its process instead if you can. See "What breaks them in practice" in the guarantees.
 ///
 /// A lease that begins in the meantime is not affected. Neither is a key that another program has
 /// set, such as your data or another library's lock.
@@ -222,8 +223,8 @@ pub(crate) struct Revoke {
     /// Delete the key immediately; use only if you know that the holder is dead
     ///
     /// The first waiter gets the lock at its next poll. If the old holder is still alive, it can
-    /// keep working alongside the new one until it learns of the loss, for up to a third of its
-    /// ttl. Only a store that checks fencing tokens will reject its writes.
+    /// take a third of its ttl to learn of the loss, and its work may go on for longer. Only a
+    /// store that checks fencing tokens will reject its writes.
     ///
     /// Also pass the dead holder's id to --holder, because the lock may have a new holder by now.
     /// `show` prints that id; put it in single quotes.

@@ -15,10 +15,10 @@ use crate::{
     text::{Ids, describe, detailed, plain, print},
 };
 
-const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the \
-                         lock when the ttl expires.";
+const AFTER_TTL: &str = "The holder will find out at its next renewal, but its work may go on. \
+                         The next waiter gets the lock when the ttl expires.";
 const NOW: &str = "The first waiter gets the lock at its next poll. If the old holder is alive, it \
-                   keeps working until its next renewal fails.";
+                   will find out at its next renewal, but its work may go on.";
 const FOREIGN_KEY: &str = "not revoked, because another program has set the key. If your clients \
                            use a prefix, pass it as --key-prefix. If the key is another library's \
                            lock, stop its holder first. Then let the lock expire, or free it with \
@@ -145,8 +145,8 @@ fn consequence(args: &args::Revoke, holder: Option<&RequestInfo>) -> String {
     let with_min_hold = holder.filter(|holder| !holder.min_hold().is_zero());
     match with_min_hold {
         Some(holder) => format!(
-            "The lock has a min_hold, and stays taken for another {:.0?}. If the job has ended and \
-             may run again, see --now in `revoke --help`.",
+            "The lock has a min_hold, and stays taken for another {:.0?}. If the job has ended, \
+             and you want to let it run a second time before then, see --now in `revoke --help`.",
             holder.remaining()
         ),
         None => AFTER_TTL.to_owned(),

@@ -184,7 +184,10 @@ impl Display for Report {
             writeln!(f, "  {lock}")?;
         }
         if !self.busy_locks.is_empty() {
-            writeln!(f, "  If a holder hangs, `revoke NAME` frees its lock.")?;
+            writeln!(
+                f,
+                "  If a holder hangs, stop its process. If you cannot, see `revoke --help`."
+            )?;
         }
 
         if !self.exercised.is_empty() {
