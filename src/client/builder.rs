@@ -105,6 +105,10 @@ impl Builder {
     /// The node cannot push, so waiters poll it. The client cannot replace a manager's hung
     /// connection, or follow an address that moves while the old server is running.
     ///
+    /// **Put the database in the manager's URL, and never send `SELECT` on the manager or its
+    /// clones.** A reconnect returns to the URL's database, so a lock could get two holders. Send no
+    /// blocking command such as `BLPOP` either: it holds up the renewals, and leases can be lost.
+    ///
     /// A server is refused if it has replicas, is in a cluster, or reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
         self.targets.push(Target::Supplied(manager));
