@@ -4,7 +4,7 @@
 //! listens on `METRICS_ADDRESS`, which defaults to `127.0.0.1:9464`. To scrape it and evaluate the
 //! alerts, run `prometheus --config.file examples/monitoring/prometheus.yml`.
 
-use std::{env, error::Error, time::Duration};
+use std::{env, error::Error, thread, time::Duration};
 
 use axum::{Router, routing::get};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
@@ -47,11 +47,21 @@ fn install_recorder() -> Result<PrometheusHandle, BuildError> {
         0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 120.0, 600.0,
     ];
 
-    PrometheusBuilder::new()
+    let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(durations, &seconds)?
         .set_buckets_for_metric(waiters, &[0.0, 1.0, 3.0, 10.0, 30.0, 100.0, 1000.0])?
         .set_buckets_for_metric(margins, &[0.15, 0.33, 0.5, 0.65])?
-        .install_recorder()
+        .install_recorder()?;
+
+    // Without upkeep, samples pile up while nobody scrapes.
+    let upkeep = handle.clone();
+    thread::spawn(move || {
+        loop {
+            thread::sleep(Duration::from_secs(5));
+            upkeep.run_upkeep();
+        }
+    });
+    Ok(handle)
 }
 
 /// Starts `workers` tasks. Each one repeatedly makes the request and holds the lock for `work_ms`.
