@@ -8,7 +8,7 @@ use crate::{
     BuildError, Builder, FifoRedlock, NodeError,
     admin::Admin,
     node::probe,
-    proto::id::{Origin, TAKEN_AWAY, original_id, uuid_of},
+    proto::id::{Origin, TAKEN_AWAY, original_id},
 };
 pub use crate::{
     error::{Cause, Down, Role, WrongServer},
@@ -24,16 +24,32 @@ const SHARED: &str = "redlock-fifo:shared";
 
 /// Whether `id` is a value that this crate writes, rather than another program's lock or data.
 pub fn is_ours(id: &str) -> bool {
-    id == TAKEN_AWAY || id == SHARED || Origin::of(original_id(id)).is_some()
+    id == TAKEN_AWAY || id == SHARED || is_holder_id(original_id(id))
+}
+
+/// Whether `id` has every part of a holder id. [`Origin::of`] skips the client's digits and the
+/// period, so it also accepts data such as `<uuid>:alice:05:34:27`.
+fn is_holder_id(id: &str) -> bool {
+    let parts: Vec<&str> = id.split(':').collect();
+    let [_uuid, digits, period, ..] = parts[..] else {
+        return false;
+    };
+
+    let has_digits = digits.len() == 12 && u64::from_str_radix(digits, 16).is_ok();
+    let has_period = period.parse::<u64>().is_ok();
+    has_digits && has_period && Origin::of(id).is_some()
 }
 
 /// Cuts `id` off after its uuid, so that it has no name or label that a shell could interpret.
-/// A value without a uuid stays whole.
+/// A value that contains no holder id stays whole.
 pub fn short_id(id: &str) -> &str {
-    match original_id(id).split_once(':') {
-        Some((_, rest)) if uuid_of(id).is_some() => &id[..id.len() - rest.len() - 1],
-        _ => id,
+    let original = original_id(id);
+    if !is_holder_id(original) {
+        return id;
     }
+
+    let after_uuid = original.trim_start_matches(|letter| letter != ':');
+    id.strip_suffix(after_uuid).unwrap_or(id)
 }
 
 /// Whether the node has found a key that cannot be a lock, such as a hash.

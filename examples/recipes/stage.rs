@@ -26,9 +26,6 @@ pub(crate) fn spawnable<F: Future + Send>(recipe: F) -> F {
 pub(crate) async fn revoke(redlock: &FifoRedlock, name: &str) -> Result<()> {
     let lock = redlock.admin().inspect(name).await?;
     let holder = lock.holders().first().context("the lock is not held")?;
-    holder
-        .client_name()
-        .context("the key is not a lease of ours")?;
     assert!(
         redlock
             .admin()

@@ -182,7 +182,7 @@ pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
     uuid.parse().ok()
 }
 
-/// The id that the placeholder of a shared vote has replaced. Any other id is returned as it is.
+/// Strips `taken away:` from the id of a revoked reader or permit.
 pub(crate) fn original_id(id: &str) -> &str {
     let replaced_id = id
         .strip_prefix(TAKEN_AWAY)

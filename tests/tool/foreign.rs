@@ -1,4 +1,4 @@
-//! The program and keys that another program has set, on real servers.
+//! How the tool treats another program's keys, on real servers.
 
 use std::time::Duration;
 
@@ -6,7 +6,10 @@ use redlock_fifo::LeaseLost;
 use serde_json::{Value, json};
 use test_support::{Server, client, servers};
 
-use super::{locks::read, outcome, start};
+use super::{
+    locks::{named, read},
+    outcome, start,
+};
 
 const NAME: &str = "cart:7";
 const CART: &str = r#"{"items":[1]}"#;
@@ -46,6 +49,9 @@ fn a_foreign_value_is_not_revoked_even_if_it_resembles_ours() {
         "2001:db8:0:1::1",
         "67e55044-10b1-426f-9247-bb680e5fe0c8",
         "67e55044-10b1-426f-9247-bb680e5fe0c8:shared",
+        "67e55044-10b1-426f-9247-bb680e5fe0c8:alice:2027-01-01T05:34:27",
+        "67e55044-10b1-426f-9247-bb680e5fe0c8:2001:4860:4860::8888",
+        "67e55044-10b1-426f-9247-bb680e5fe0c8:0242ac110002:2027-01-01T05:34:27",
         "taken away by the courier",
         "taken away:67e55044-10b1-426f-9247-bb680e5fe0c8:7",
         "redlock-fifo:shared:7",
@@ -65,19 +71,28 @@ fn a_foreign_value_is_not_revoked_on_any_number_of_nodes() {
 }
 
 #[test]
-fn a_hash_and_a_key_without_an_expiry_are_refused_like_any_foreign_value() {
-    for write in ["HSET cart:7 item 1", "SET cart:7 item"] {
-        let servers = servers(3);
-        for server in &servers {
-            server.run(write);
-            assert_refused(&servers, "item");
-        }
+fn a_key_without_an_expiry_is_not_revoked_on_any_number_of_nodes() {
+    let servers = servers(3);
+    for server in &servers {
+        server.command(&["SET", NAME, CART]);
+        assert_refused(&servers, CART);
     }
 }
 
 #[test]
+fn a_hash_is_not_revoked() {
+    let servers = servers(1);
+    servers[0].command(&["HSET", NAME, "items", "1"]);
+
+    // Redis 6 reports a script's WRONGTYPE as a general error.
+    let code = if servers[0].is_redis_6() { 69 } else { 1 };
+    assert_eq!(revoke(&servers, &["--now"]).2, Some(code));
+    assert_eq!(servers[0].text(&["HGET", NAME, "items"]), "1");
+}
+
+#[test]
 fn a_script_gets_json_for_a_refusal() {
-    for write in ["HSET cart:7 item 1", "SET cart:7 item EX 3600"] {
+    for write in ["SET cart:7 item", "SET cart:7 item EX 3600"] {
         let servers = servers(1);
         servers[0].run(write);
 
@@ -102,14 +117,31 @@ async fn our_holder_is_revoked_beside_a_foreign_value_on_a_minority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_permit_is_revoked_beside_a_foreign_value() {
+async fn a_prefix_is_not_advised_if_a_node_has_our_holder() {
+    let servers = servers(3);
+    set(&servers[0], CART);
+    let redlock = client(&servers).await;
+    let _guard = redlock.lock(NAME, TTL).await.expect("a majority");
+
+    servers[1].kill();
+    let (_, complaint, code) = revoke(&servers, &[]);
+    assert_eq!(code, Some(1));
+    assert!(!complaint.contains("--key-prefix"), "{complaint}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_permit_beside_a_foreign_value_is_revoked_only_if_it_is_named() {
     let servers = servers(1);
     set(&servers[0], CART);
-    let semaphore = client(&servers).await.semaphore(NAME, 2);
+    let semaphore = named(&servers, "web-1").await.semaphore(NAME, 2);
     let permit = semaphore.acquire(TTL).await.expect("free");
 
     assert_eq!(revoke(&servers, &["--holder", CART]).2, Some(1));
-    assert_eq!(revoke(&servers, &[]).2, Some(0));
+    let (_, offer, code) = revoke(&servers, &["--now"]);
+    assert_eq!(code, Some(1));
+    assert!(!offer.contains("items"), "{offer}");
+
+    assert_eq!(revoke(&servers, &["--holder", "web-1"]).2, Some(0));
     assert_eq!(permit.lost().await, LeaseLost::Revoked);
     assert_eq!(servers[0].text(&["GET", NAME]), CART);
 }

@@ -71,7 +71,7 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
     Ok(0)
 }
 
-/// Whether keys that cannot be locks leave too few nodes for a quorum.
+/// Whether the quorum has failed because too many nodes have a key that is not a lock.
 fn is_due_to_foreign_keys(error: &Error) -> bool {
     let ErrorKind::NoQuorum {
         nodes,
@@ -84,7 +84,8 @@ fn is_due_to_foreign_keys(error: &Error) -> bool {
     };
 
     let foreign_keys = failures.iter().filter(|failure| is_not_a_lock(failure));
-    needed + foreign_keys.count() > *nodes
+    let usable_nodes = nodes - foreign_keys.count();
+    usable_nodes < *needed
 }
 
 /// With `--json`, prints the outcome. Scripts get this object even if nothing was revoked.
@@ -112,12 +113,9 @@ async fn not_revoked(admin: &Admin, name: &str, reason: &str) -> Failure {
         Err(error) => return error.into(),
     };
 
-    // A holder of ours shows that the prefix is right, so the advice on prefixes would mislead.
-    let has_our_holder = inspection
-        .holders()
-        .iter()
-        .any(|holder| is_ours(holder.id()));
-    let reason = if has_foreign_key(&inspection) && !has_our_holder {
+    // A vote of ours shows that the prefix is right, so the advice on prefixes would mislead.
+    let has_our_vote = our_votes(&inspection).next().is_some();
+    let reason = if has_foreign_key(&inspection) && !has_our_vote {
         FOREIGN_KEY
     } else {
         reason
@@ -145,8 +143,8 @@ fn consequence(args: &args::Revoke, holder: Option<&RequestInfo>) -> String {
     let with_min_hold = holder.filter(|holder| !holder.min_hold().is_zero());
     match with_min_hold {
         Some(holder) => format!(
-            "The lock has a min_hold, and stays taken for another {:.0?}. If the job has ended, \
-             and you want to let it run a second time before then, see --now in `revoke --help`.",
+            "The lock has a min_hold, and stays taken for another {:.0?}. To run the job again \
+             sooner, make sure that it has ended, and see --now in `revoke --help`.",
             holder.remaining()
         ),
         None => AFTER_TTL.to_owned(),
@@ -169,6 +167,9 @@ fn choose_holder<'a>(
         _ => return Err(ambiguous(&candidates)),
     };
 
+    if !is_ours(holder.id()) {
+        return Err(FOREIGN_KEY.to_owned());
+    }
     if holder.is_revoked() && !args.now {
         let reason = "already revoked; the lease ends when its ttl expires";
         return Err(reason.to_owned());
@@ -176,24 +177,28 @@ fn choose_holder<'a>(
     Ok(holder.id())
 }
 
-/// Our holders that `wanted` names, or all of them if it is `None`.
+/// The holders that `wanted` names, or all of them if it is `None`.
 fn candidates<'a>(inspection: &'a Inspection, wanted: Option<&str>) -> Vec<&'a RequestInfo> {
-    // A printed id names exactly one holder. If a node has failed since then, only the views of the
-    // other nodes may list that holder.
+    let holders = inspection.holders().iter();
+    let Some(wanted) = wanted else {
+        return holders.collect();
+    };
+
+    // A printed id names just one holder. Look for it on each node, because a holder can drop off
+    // the majority's list when one of its nodes fails.
+    match our_votes(inspection).find(|vote| short_id(vote.id()) == wanted) {
+        Some(holder) => vec![holder],
+        None => holders
+            .filter(|holder| is_named_by(holder, wanted))
+            .collect(),
+    }
+}
+
+/// Our holders according to each node that has replied.
+fn our_votes(inspection: &Inspection) -> impl Iterator<Item = &RequestInfo> {
     let views = inspection.nodes().filter_map(|(_, view)| view.ok());
     let votes = views.flat_map(Inspection::holders);
-    for holder in votes {
-        if is_ours(holder.id()) && wanted == Some(short_id(holder.id())) {
-            return vec![holder];
-        }
-    }
-
-    inspection
-        .holders()
-        .iter()
-        .filter(|holder| is_ours(holder.id()))
-        .filter(|holder| wanted.is_none_or(|wanted| is_named_by(holder, wanted)))
-        .collect()
+    votes.filter(|vote| is_ours(vote.id()))
 }
 
 /// Whether `text` is the start of the holder's id, or its client name.
@@ -206,7 +211,7 @@ fn is_named_by(holder: &RequestInfo, text: &str) -> bool {
 /// Lists the ids among which the user must choose.
 fn ambiguous(holders: &[&RequestInfo]) -> String {
     let mut message = "there are several holders; pass one of these ids to --holder:".to_owned();
-    for holder in holders {
+    for holder in holders.iter().filter(|holder| is_ours(holder.id())) {
         message += &format!("\n  {}  {}", short_id(holder.id()), detailed(holder));
     }
     message
