@@ -176,8 +176,8 @@ impl RequestInfo {
         &self.id
     }
 
-    /// The [`client_name`](crate::Builder::client_name) of the requesting client; `None` if another
-    /// program has set the key, and for a [placeholder](Self::is_revoked).
+    /// The [`client_name`](crate::Builder::client_name) of the requesting client; `None` for
+    /// another program's key or a [placeholder](Self::is_revoked).
     pub fn client_name(&self) -> Option<&str> {
         Some(Origin::of(&self.id)?.client_name)
     }

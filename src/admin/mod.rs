@@ -153,10 +153,10 @@ impl Admin {
     /// [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. `handoff` decides
     /// when the next waiter may get the lock. This cannot remove a waiter from the queue.
     ///
-    /// **Revoke only a holder that has a [`client_name`](RequestInfo::client_name).** `inspect`
-    /// reports any expiring string under the lock's key as a holder, and this call overwrites or
-    /// deletes that string. It may be your data, if this client lacks the right `key_prefix`. It
-    /// may also be another library's lock, whose holder would keep working beside the next one.
+    /// **Revoke only a holder whose [`client_name`](RequestInfo::client_name) is one of yours.**
+    /// `inspect` reports any expiring string under the lock's key as a holder, and this call
+    /// overwrites or deletes that string. It may be your data, if this client lacks the right
+    /// `key_prefix`. It may also be another library's lock, whose holder would keep working.
     ///
     /// # Cancel safety
     ///
@@ -175,12 +175,14 @@ impl Admin {
     ///
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), redlock_fifo::Error> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// # let memory = redlock_fifo::testing::MemoryDeployment::new(3);
+    /// # let builder = redlock_fifo::FifoRedlock::builder().memory(&memory);
+    /// let redlock = builder.client_name("web-1").connect().await?;
     /// let guard = redlock.lock("deploy", Duration::from_secs(10)).await?;
     /// let admin = redlock.admin();
     /// for holder in admin.inspect("deploy").await?.holders() {
-    ///     // Leave another program's key alone.
-    ///     if holder.client_name().is_some() {
+    ///     // Check the name, because another program may have set the key.
+    ///     if holder.client_name() == Some("web-1") {
     ///         assert!(admin.revoke("deploy", holder.id(), Handoff::AfterTtl).await?);
     ///     }
     /// }

@@ -367,8 +367,8 @@ impl fmt::Debug for LockGuard {
 ///
 /// # Examples
 ///
-/// Nothing can stop a blocking task from outside, so it checks the lease between its steps. The
-/// outer task [keeps the guard](crate::LockRequest#keep-the-guard) if this code is cancelled.
+/// Nothing can stop a blocking task from outside, so it checks the lease between its steps.
+/// `tokio::spawn` [keeps the guard](crate::LockRequest#keep-the-guard) even if a caller hangs up.
 ///
 /// ```
 /// # use std::time::Duration;

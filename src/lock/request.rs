@@ -60,20 +60,20 @@ use crate::{
 ///
 /// [`run`](Self::run) avoids all of them, because it starts your work only under the lock.
 ///
-/// **The guard must also outlive the work.** If a caller hangs up, axum drops its handler. That
-/// releases the handler's lock, even under `run`. But a `spawn_blocking` closure, a spawned task or
-/// a statement that the database has received goes on, and overlaps with the next holder's work.
+/// **The guard must also outlive the work.** If a caller hangs up, axum drops the handler. That
+/// releases the lock, even under `run`. But spawned tasks, `spawn_blocking` closures and database
+/// statements go on, beside the next holder's work.
 ///
 /// So wait for the guard in the handler, where a hang-up frees the place in the queue. Then give
 /// the guard and the work a task of their own, with `tokio::spawn(guard.run(work))`. The work must
-/// await everything that it starts.
+/// await everything that it starts. Log failures inside the task, because the handler may be gone.
 ///
 /// - A `timeout` or `select!` around the work also releases the lock early, even inside the task.
-///   To reply sooner, put it around the task's `JoinHandle`, and do not abort the task.
-/// - A `move` closure or an `async move` block takes the guard only if it uses the guard, and
-///   `let _ = guard` does not count. Otherwise the guard stays in the handler, without a warning.
-/// - Blocking work needs the same task. `run` cannot stop such work if the lease is lost, so the
-///   work must also check its [`Lease`], as that type's example does.
+///   To reply sooner, put the timeout around the task's `JoinHandle`, and let the task finish.
+/// - A `move` closure or an `async move` block captures the guard only if it uses the guard, as
+///   `guard.run(work)` does. `let _ = guard` is not a use, and the compiler does not warn.
+/// - Blocking work needs such a task too. `run` cannot stop that work if the lease is lost, so the
+///   work must also check its lease, as in the example on [`Lease`].
 ///
 /// # Cancel safety
 ///

@@ -38,7 +38,7 @@ async fn top_up(
         () = no_time_left(&app) => return Err(Failure::NotStarted),
     };
 
-    // Without a task of its own, a hang-up would stop the payment halfway, and release the lock
+    // Without this task, a hang-up would stop the payment halfway, and could release the lock
     // while a write is still under way.
     let work = guard.run(move |lease| pay(app.store, lease, account, cents));
     let finished = tokio::spawn(work).await;
