@@ -69,7 +69,8 @@ use crate::{
 /// await everything that it starts. Log failures inside the task, because the handler may be gone.
 ///
 /// - A `timeout` or `select!` around the work also releases the lock early, even inside the task.
-///   To reply sooner, put the timeout around the task's `JoinHandle`, and let the task finish.
+///   To reply sooner, put the timeout around the task's `JoinHandle`, and let the task finish. To
+///   stop a slow statement, use the database's own timeout.
 /// - A `move` closure or an `async move` block captures the guard only if it uses the guard, as
 ///   `guard.run(work)` does. `let _ = guard` is not a use, and the compiler does not warn.
 /// - Blocking work needs such a task too. `run` cannot stop that work if the lease is lost, so the
