@@ -20,6 +20,10 @@ const CHANNEL_PREFIX: &str = "redlock-fifo:";
 /// followed by `:<id>`.
 pub(crate) const TAKEN_AWAY: &str = "taken away";
 
+/// The value of a lock's key while readers hold it; see `scripts/locks.lua`.
+#[cfg(feature = "cli")]
+const SHARED: &str = "redlock-fifo:shared";
+
 /// Enough bytes for an id without a label.
 const USUAL_LENGTH: usize = 128;
 
@@ -183,11 +187,44 @@ pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
 }
 
 /// Strips `taken away:` from the id of a revoked reader or permit.
-pub(crate) fn original_id(id: &str) -> &str {
+fn original_id(id: &str) -> &str {
     let replaced_id = id
         .strip_prefix(TAKEN_AWAY)
         .and_then(|rest| rest.strip_prefix(':'));
     replaced_id.unwrap_or(id)
+}
+
+/// Whether `id` is a value that this crate writes, rather than another program's lock or data.
+#[cfg(feature = "cli")]
+pub fn is_ours(id: &str) -> bool {
+    id == TAKEN_AWAY || id == SHARED || is_holder_id(original_id(id))
+}
+
+/// Whether `id` has every part of a holder id. [`Origin::of`] skips the client's digits and the
+/// period, so it also accepts data such as `<uuid>:alice:05:34:27`.
+#[cfg(feature = "cli")]
+fn is_holder_id(id: &str) -> bool {
+    let parts: Vec<&str> = id.split(':').collect();
+    let [_uuid, digits, period, ..] = parts[..] else {
+        return false;
+    };
+
+    let has_digits = digits.len() == 12 && u64::from_str_radix(digits, 16).is_ok();
+    let has_period = period.parse::<u64>().is_ok();
+    has_digits && has_period && Origin::of(id).is_some()
+}
+
+/// Cuts `id` off after its uuid, so that it has no name or label that a shell could interpret.
+/// A value that contains no holder id stays whole.
+#[cfg(feature = "cli")]
+pub fn short_id(id: &str) -> &str {
+    let original = original_id(id);
+    if !is_holder_id(original) {
+        return id;
+    }
+
+    let after_uuid = original.trim_start_matches(|letter| letter != ':');
+    id.strip_suffix(after_uuid).unwrap_or(id)
 }
 
 /// The client that made a request, and the time of the request.
