@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_fifo::LeaseLost;
-use test_support::{Server, client, servers};
+use test_support::{Server, builder, client, connect, servers};
 
 use super::{locks::ask, outcome, start};
 
@@ -39,6 +39,41 @@ async fn a_printed_id_has_no_label_that_a_shell_could_run() {
     let (_, complaint, _) = outcome(start(&servers, &["revoke", NAME, "--holder", &whole_id]));
     let refusal = format!("{uuid} does not hold the lock");
     assert!(complaint.contains(&refusal), "{complaint}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_start_of_an_id_needs_eight_characters() {
+    let servers = servers(1);
+    let redlock = client(&servers).await;
+    let guard = redlock.lock(NAME, TTL).await.expect("free");
+    let id = servers[0].text(&["GET", NAME]);
+    let revoke = |holder| outcome(start(&servers, &["revoke", NAME, "--holder", holder])).2;
+
+    assert_eq!(revoke(&id[..7]), Some(1));
+    guard.verify().await.expect("not revoked");
+
+    assert_eq!(revoke(&id[..8]), Some(0));
+    assert_eq!(guard.lost().await, LeaseLost::Revoked);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_client_name_is_not_mistaken_for_the_start_of_an_id() {
+    let servers = servers(1);
+    let redlock = client(&servers).await;
+    let bystander = redlock.lock(NAME, TTL).shared().await.expect("free");
+    let client_name = &shown_ids(&servers)[0][..2];
+    let named_client = connect(builder(&servers).client_name(client_name)).await;
+    let target = named_client
+        .lock(NAME, TTL)
+        .shared()
+        .await
+        .expect("no writer");
+
+    let (_, code) = ask(&servers, &["revoke", NAME, "--holder", client_name]);
+
+    assert_eq!(code, Some(0));
+    assert_eq!(target.lost().await, LeaseLost::Revoked);
+    bystander.verify().await.expect("not revoked");
 }
 
 /// Revokes the lock's two holders, and then frees each placeholder by the id that is offered for it.

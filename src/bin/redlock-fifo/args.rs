@@ -230,8 +230,10 @@ pub(crate) struct Revoke {
     /// `show` prints that id; put it in single quotes.
     #[arg(long)]
     pub(crate) now: bool,
-    /// The holder to revoke: its id, the start of its id, or its client name (default: the only
-    /// holder)
+    /// The holder to revoke: its id, the first eight or more characters of its id, or its client
+    /// name (default: the only holder)
+    ///
+    /// If the lock has more than 1,000 holders, take the whole id from `show --json`.
     #[arg(
         long,
         value_name = "HOLDER",

@@ -24,6 +24,9 @@ const FOREIGN_KEY: &str = "not revoked, because another program has set the key.
                            lock, stop its holder first. Then let the lock expire, or free it with \
                            that library.";
 
+/// A shorter start of an id could match by chance when a client name, such as `db`, is meant.
+const SHORTEST_ID_PREFIX: usize = 8;
+
 /// Ends the lease of the holder that `args` names, and returns the exit code.
 pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Failure> {
     let name = &args.name;
@@ -205,7 +208,8 @@ fn our_votes(inspection: &Inspection) -> impl Iterator<Item = &RequestInfo> {
 fn is_named_by(holder: &RequestInfo, text: &str) -> bool {
     // The user may have copied the id from JSON, which escapes the tab before a label.
     let starts_id = plain(holder.id()).starts_with(&plain(text));
-    starts_id || holder.client_name() == Some(text)
+    let is_long_enough = text.len() >= SHORTEST_ID_PREFIX;
+    (starts_id && is_long_enough) || holder.client_name() == Some(text)
 }
 
 /// Lists the ids among which the user must choose.
