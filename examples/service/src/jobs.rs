@@ -5,14 +5,22 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use anyhow::Context;
 use redlock_fifo::{ErrorKind, Lease};
-use tokio::time::sleep;
-use tracing::{error, info};
+use tokio::time::{sleep, timeout};
+use tracing::{error, info, warn};
 
 use crate::App;
 
 /// The pause between two steps of the leader, and before it stands for election after an error.
 const PAUSE: Duration = Duration::from_secs(5);
+
+/// A step of the leader that takes this long counts as hung, and the leader resigns.
+const LONGEST_STEP: Duration = Duration::from_secs(60);
+
+/// A report that takes this long counts as hung, and loses its lock. Keep this far above your job's
+/// real time, because the job is cut short then, and a statement that it has sent goes on.
+const LONGEST_REPORT: Duration = Duration::from_secs(600);
 
 /// How long a tick waits for Redis. This outlasts the longest pause after a failover.
 const SERVER_WAIT: Duration = Duration::from_secs(60);
@@ -24,43 +32,57 @@ const TICK_HOLD: Duration = Duration::from_secs(120);
 /// Stands for election until the process stops. One replica at a time does the housekeeping.
 pub async fn lead(app: App) {
     while !app.stopping.is_cancelled() {
-        // `redlock-fifo show leader` displays the label.
-        let election = app
-            .redlock
-            .lock("leader", app.settings.lock_ttl)
-            .label(&app.settings.listen);
-
-        // `lead` itself waits out outages and lost leases. It gives up if Redis refuses the
-        // password, but that may be mended later, and the service needs a leader again then.
-        match election.lead(|lease| keep_house(&app, lease)).await {
+        // Without this task, a panic in the work would end the loop for good.
+        match tokio::spawn(stand_for_election(app.clone())).await {
             Ok(Ok(())) => return,
-            Ok(Err(error)) => error!(%error, "the housekeeping has failed; resigning"),
-            Err(error) if *error.kind() == ErrorKind::ShutDown => return,
-            Err(error) => error!(%error, "cannot stand for election"),
+            Ok(Err(error)) => error!("{error:#}"),
+            Err(error) => error!(%error, "resigned, because the housekeeping has panicked"),
         }
         sleep(PAUSE).await;
     }
 }
 
-/// The leader's work. Returning resigns, so this returns only between two steps.
+/// Returns `Ok` only when the process stops.
+async fn stand_for_election(app: App) -> anyhow::Result<()> {
+    // `redlock-fifo show leader` displays the label.
+    let election = app
+        .redlock
+        .lock("leader", app.settings.lock_ttl)
+        .label(&app.settings.listen);
+
+    // `lead` itself waits out outages and lost leases. It gives up if Redis refuses the
+    // password, but that may be mended later, and the service needs a leader again then.
+    match election.lead(|lease| keep_house(&app, lease)).await {
+        Ok(outcome) => outcome.context("resigned, because the housekeeping has failed"),
+        Err(error) if *error.kind() == ErrorKind::ShutDown => Ok(()),
+        Err(error) => Err(error).context("cannot stand for election"),
+    }
+}
+
+/// The leader's work. Returning resigns, so this finishes its step when the process stops.
 async fn keep_house(app: &App, lease: Lease) -> anyhow::Result<()> {
     info!(fencing_token = lease.fencing_token(), "this replica leads");
     while !app.stopping.is_cancelled() {
-        app.store.prune_reports().await?;
+        // A hung step may go on beside the next leader's, so it must be fenced or safe to repeat.
+        let step = timeout(LONGEST_STEP, app.store.prune_reports());
+        step.await.context("a step has hung")??;
         app.stopping.run_until_cancelled(sleep(PAUSE)).await;
     }
     Ok(())
 }
 
 /// Every replica tries the job at each tick, and one of them runs it.
+///
+/// A tick that finds another run under way is skipped, with a warning. So let each run do all the
+/// work that is due, not only that of its own tick.
 pub async fn report_at_each_tick(app: App) {
     let interval = app.settings.tick.as_millis() as u64;
     let mut tick = 0;
     loop {
-        // Ticks are numbered by the wall clock, so all replicas agree on them.
+        // A tick is named by its time in milliseconds, so all replicas agree, whatever their `TICK`.
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        tick = (now / interval).max(tick) + 1;
-        let wait = sleep(Duration::from_millis(tick * interval - now));
+        tick = (now.max(tick) + 1).next_multiple_of(interval);
+        let wait = sleep(Duration::from_millis(tick - now));
         if app.stopping.run_until_cancelled(wait).await.is_none() {
             return;
         }
@@ -75,6 +97,7 @@ pub async fn report_at_each_tick(app: App) {
     }
 }
 
+/// Claims the tick, so that at most one replica runs the job for it.
 async fn report(app: &App, tick: u64) -> anyhow::Result<()> {
     // Each tick has a lock of its own, so its hold cannot block the next tick.
     let request = app
@@ -85,6 +108,25 @@ async fn report(app: &App, tick: u64) -> anyhow::Result<()> {
         Ok(guard) => guard,
         // Another replica has this tick.
         Err(error) if error.is_busy() => return Ok(()),
+        // This replica is stopping, and leaves the tick to the others.
+        Err(error) if *error.kind() == ErrorKind::ShutDown => return Ok(()),
+        Err(error) => return Err(error.into()),
+    };
+
+    // Inside `run`, the second lock can still be taken during a shutdown.
+    guard.run(|_lease| report_unless_running(app, tick)).await?
+}
+
+/// Runs the job under a lock that all ticks share, so that it never runs beside itself.
+async fn report_unless_running(app: &App, tick: u64) -> anyhow::Result<()> {
+    let request = app.redlock.lock("report", app.settings.lock_ttl);
+    let request = request.max_hold(LONGEST_REPORT);
+    let guard = match request.wait_for_servers(SERVER_WAIT).try_acquire().await {
+        Ok(guard) => guard,
+        Err(error) if error.is_busy() => {
+            warn!(tick, "skipped a tick, because another report is under way");
+            return Ok(());
+        }
         Err(error) => return Err(error.into()),
     };
 

@@ -11,13 +11,17 @@ use axum::{
 };
 use redlock_fifo::{ErrorKind, Lease, LockGuard};
 use tokio::time::sleep;
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::{App, store::Store};
 
 /// How long a request waits for its account. This outlasts an ordinary failover. Keep it below your
 /// callers' timeout, less the payment's time, or the queue serves those who are about to hang up.
 const LONGEST_WAIT: Duration = Duration::from_secs(15);
+
+/// A payment that takes this long counts as hung, and loses its lock. This is a last resort, so
+/// give each of its calls a shorter timeout.
+const LONGEST_PAYMENT: Duration = Duration::from_secs(60);
 
 pub fn router(app: App) -> Router {
     Router::new()
@@ -58,7 +62,7 @@ async fn lock_account(app: &App, account: u32) -> Result<LockGuard, Failure> {
 
     let name = format!("account:{account}");
     let request = app.redlock.lock(name, app.settings.lock_ttl);
-    let request = request.wait_timeout(LONGEST_WAIT);
+    let request = request.wait_timeout(LONGEST_WAIT).max_hold(LONGEST_PAYMENT);
 
     // `enqueue` fails behind `fifo_queue_length` waiters, which leaves room for other accounts.
     let mut ticket = request.enqueue().await.map_err(Failure::no_lock)?;
@@ -79,10 +83,14 @@ async fn pay(store: Store, lease: Lease, account: u32, cents: u32) -> Result<i64
         Failure::NotStarted
     })?;
 
-    let payment = OpenPayment { account, cents };
-    if let Err(declined) = charge_card(cents).await {
-        payment.close();
-        return Err(declined);
+    let payment = OpenPayment::open(account, cents, token);
+    match charge_card(cents).await {
+        Ok(()) => {}
+        Err(ChargeError::Declined) => {
+            payment.close("declined");
+            return Err(Failure::Declined);
+        }
+        Err(ChargeError::Unknown) => return Err(Failure::Unfinished),
     }
 
     let balance = balance + i64::from(cents);
@@ -90,7 +98,7 @@ async fn pay(store: Store, lease: Lease, account: u32, cents: u32) -> Result<i64
         error!(%error, "the balance could not be written");
         return Err(Failure::Unfinished);
     }
-    payment.close();
+    payment.close("credited");
     Ok(balance)
 }
 
@@ -101,31 +109,58 @@ async fn pay(store: Store, lease: Lease, account: u32, cents: u32) -> Result<i64
 struct OpenPayment {
     account: u32,
     cents: u32,
+    token: u64,
 }
 
 impl OpenPayment {
-    fn close(self) {
+    /// A killed process runs no `Drop`. After a crash, reconcile each payment that the log shows as
+    /// opened, but not as closed.
+    fn open(account: u32, cents: u32, token: u64) -> Self {
+        info!(account, cents, token, "payment opened");
+        Self {
+            account,
+            cents,
+            token,
+        }
+    }
+
+    fn close(self, outcome: &str) {
+        info!(
+            account = self.account,
+            token = self.token,
+            outcome,
+            "payment closed"
+        );
         std::mem::forget(self);
     }
 }
 
 impl Drop for OpenPayment {
     fn drop(&mut self) {
-        let Self { account, cents } = *self;
         error!(
-            account,
-            cents, "a card may have been charged; check whether it was credited"
+            account = self.account,
+            cents = self.cents,
+            token = self.token,
+            "a card may have been charged; check whether it was credited"
         );
     }
 }
 
 /// Stands in for a payment provider.
-async fn charge_card(cents: u32) -> Result<(), Failure> {
+async fn charge_card(cents: u32) -> Result<(), ChargeError> {
     sleep(Duration::from_millis(20)).await;
-    if cents > 10_000 {
-        return Err(Failure::Declined);
+    match cents {
+        9_999 => Err(ChargeError::Unknown),
+        10_001.. => Err(ChargeError::Declined),
+        _ => Ok(()),
     }
-    Ok(())
+}
+
+enum ChargeError {
+    /// The provider has said that it charged nothing.
+    Declined,
+    /// Any other error, such as a timeout or a lost reply. The card may have been charged.
+    Unknown,
 }
 
 /// Why a top-up has failed, as far as its caller needs to know. The details name your servers, so

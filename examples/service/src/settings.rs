@@ -4,11 +4,11 @@
 //! |---|---|---|
 //! | `LOCK_NODES` | nodes in memory | the URL of your Redis; required if any other `LOCK_…` is set |
 //! | `LOCK_RESTART_GRACE` | `30s` | set `0s` in CI and Compose, or a new Redis grants no lock for 30 s |
-//! | other `LOCK_…` | | the other keys of `redlock_fifo::Config`, such as `LOCK_PASSWORD` |
+//! | other `LOCK_…` | | the other keys of `redlock_fifo::Config`, such as `LOCK_PASSWORD`; leave `LOCK_MAX_HOLD` unset, because it also limits the leader and the ticks |
 //! | `TTL` | `10s` | how long a crashed replica blocks an account; set `30s` to keep the leader through a crash of Redis |
 //! | `MAX_WAITING` | `200` | how many requests may wait for a lock in this replica; further ones get 503 |
 //! | `LISTEN` | `127.0.0.1:3000` | the address to serve on |
-//! | `DATABASE` | in memory | an SQLite file, which all replicas must share |
+//! | `DATABASE` | in memory | an SQLite file, which all replicas must share; needs `LOCK_NODES` |
 //! | `TICK` | `60s` | the interval between two reports |
 //! | `SHUTDOWN_TIMEOUT` | `9s` | fits into Compose's 10 s; on Kubernetes, set `25s` |
 //!
@@ -50,6 +50,10 @@ impl Settings {
 pub fn lock_builder() -> anyhow::Result<Builder> {
     // Delete this in a real service: a missing URL must be an error there.
     if !env::vars().any(|(name, _)| name.starts_with("LOCK_")) {
+        ensure!(
+            env::var_os("DATABASE").is_none(),
+            "DATABASE needs LOCK_NODES, because fencing tokens in memory begin anew at each start"
+        );
         warn!("LOCK_NODES is not set, so the locks are in memory, and exclude no other process");
         return Ok(FifoRedlock::builder().memory(&MemoryDeployment::new(1)));
     }

@@ -23,6 +23,7 @@ use tokio::{
 
 const ACCEPTED: &str = "POST /accounts/1/top-up/1";
 const DECLINED: &str = "POST /accounts/1/top-up/1000000";
+const UNANSWERED: &str = "POST /accounts/1/top-up/9999";
 const OTHER_ACCOUNT: &str = "POST /accounts/2/top-up/1";
 
 const TTL: Duration = Duration::from_secs(30);
@@ -31,11 +32,13 @@ const TTL: Duration = Duration::from_secs(30);
 struct Replica {
     process: Child,
     address: String,
+    log: Log,
     _output: BufReader<ChildStdout>,
 }
 
 impl Replica {
     async fn start(variables: &[(&str, &str)]) -> Self {
+        let log = Log::default();
         let mut command = Command::from(example("service"));
         command
             .env("LISTEN", "127.0.0.1:0")
@@ -43,7 +46,7 @@ impl Replica {
         command
             .envs(variables.iter().copied())
             .stdout(Stdio::piped())
-            .stderr(captured_output())
+            .stderr(log.pipe())
             .kill_on_drop(true);
         let mut process = command.spawn().unwrap();
 
@@ -58,8 +61,19 @@ impl Replica {
         Self {
             process,
             address: address.to_owned(),
+            log,
             _output: output,
         }
+    }
+
+    /// Starts a replica that writes a report into `database` at each `tick`.
+    async fn reporting(server: &Server, database: &Path, tick: &str) -> Self {
+        Self::start(&[
+            ("LOCK_NODES", &server.url()),
+            ("DATABASE", database.to_str().unwrap()),
+            ("TICK", tick),
+        ])
+        .await
     }
 
     fn signal(&self, name: &str) {
@@ -76,15 +90,35 @@ impl Replica {
     }
 }
 
-/// A pipe into the test's own output, which is shown only if the test fails.
-fn captured_output() -> io::PipeWriter {
-    let (reader, writer) = io::pipe().unwrap();
-    thread::spawn(|| {
-        for line in io::BufReader::new(reader).lines().map_while(Result::ok) {
-            eprintln!("{line}");
-        }
-    });
-    writer
+/// The lines that a replica has logged so far.
+#[derive(Clone, Default)]
+struct Log(Arc<Mutex<Vec<String>>>);
+
+impl Log {
+    /// A pipe into this log and into the test's own output, which is shown only if the test fails.
+    fn pipe(&self) -> io::PipeWriter {
+        let (reader, writer) = io::pipe().unwrap();
+        let log = self.clone();
+        thread::spawn(move || {
+            for line in io::BufReader::new(reader).lines().map_while(Result::ok) {
+                eprintln!("{line}");
+                log.0.lock().unwrap().push(line);
+            }
+        });
+        writer
+    }
+
+    fn lines_with(&self, text: &str) -> Vec<String> {
+        let mut lines = self.0.lock().unwrap().clone();
+        lines.retain(|line| line.contains(text));
+        lines
+    }
+
+    /// Waits for the first line that contains `text`.
+    async fn wait_for(&self, text: &str) -> String {
+        until(text, || !self.lines_with(text).is_empty()).await;
+        self.lines_with(text).remove(0)
+    }
 }
 
 /// Sends a request such as `GET /`. Dropping the stream hangs up.
@@ -370,8 +404,13 @@ async fn expect_room_beside_a_flood(setting: (&str, &str)) {
 
 #[tokio::test]
 async fn the_store_refuses_a_holder_with_an_older_token() {
+    let server = Server::start();
     let database = database("fencing");
-    let replica = Replica::start(&[("DATABASE", database.to_str().unwrap())]).await;
+    let replica = Replica::start(&[
+        ("LOCK_NODES", &server.url()),
+        ("DATABASE", database.to_str().unwrap()),
+    ])
+    .await;
     let later_holder = "INSERT INTO accounts VALUES (1, 7, 9000000000000000) RETURNING balance";
     numbers(&database, later_holder);
 
@@ -392,6 +431,86 @@ async fn a_replica_leads_and_is_ready_once_its_password_is_accepted() {
 
     until_waiting(&redlock, "leader", 0).await;
     assert_eq!(call(&replica.address, "GET /healthz").await, Some(200));
+}
+
+#[tokio::test]
+async fn a_tick_is_skipped_while_an_earlier_report_is_under_way() {
+    let server = Server::start();
+    let database = database("overlap");
+    let replica = Replica::reporting(&server, &database, "100ms").await;
+
+    // This transaction holds up the next report.
+    let connection = Connection::open(&database).unwrap();
+    connection.execute_batch("BEGIN EXCLUSIVE").unwrap();
+    let warning = replica.log.wait_for("skipped").await;
+    drop(connection);
+
+    let (_, skipped_tick) = warning.split_once("tick=").unwrap();
+    let skipped_tick: i64 = skipped_tick.parse().unwrap();
+    let ticks = || numbers(&database, "SELECT tick FROM reports");
+    until("a later report", || {
+        ticks().into_iter().max() > Some(skipped_tick)
+    })
+    .await;
+    assert!(!ticks().contains(&skipped_tick));
+}
+
+#[tokio::test]
+async fn a_replica_that_stops_before_it_has_won_a_tick_logs_no_error() {
+    let server = Server::start();
+    server.kill();
+    let mut replica = Replica::reporting(&server, &database("stop"), "100ms").await;
+
+    // Ticks pile up while this payment waits for Redis in vain.
+    assert_eq!(call(&replica.address, ACCEPTED).await, Some(503));
+    replica.signal("TERM");
+    replica.exits_cleanly().await;
+
+    replica.log.wait_for("service: stopped").await;
+    assert_eq!(replica.log.lines_with("ERROR"), [""; 0]);
+}
+
+#[tokio::test]
+async fn new_reports_count_as_the_latest_after_the_interval_is_raised() {
+    let server = Server::start();
+    let database = database("interval");
+    let mut latest_ticks = Vec::new();
+
+    for interval in ["100ms", "500ms"] {
+        let mut replica = Replica::reporting(&server, &database, interval).await;
+        replica.log.wait_for("wrote the report").await;
+        replica.signal("TERM");
+        replica.exits_cleanly().await;
+        latest_ticks.extend(numbers(&database, "SELECT MAX(tick) FROM reports"));
+    }
+
+    assert!(latest_ticks[0] < latest_ticks[1], "{latest_ticks:?}");
+}
+
+#[tokio::test]
+async fn only_a_charge_without_a_reply_is_left_to_reconcile() {
+    let replica = Replica::start(&[]).await;
+
+    assert_eq!(call(&replica.address, ACCEPTED).await, Some(200));
+    assert_eq!(call(&replica.address, DECLINED).await, Some(402));
+    assert_eq!(call(&replica.address, UNANSWERED).await, Some(500));
+
+    let error = replica.log.wait_for("may have been charged").await;
+    assert!(error.contains("cents=9999"), "{error}");
+    assert_eq!(replica.log.lines_with("payment opened").len(), 3);
+    assert_eq!(replica.log.lines_with("payment closed").len(), 2);
+}
+
+#[tokio::test]
+async fn a_database_file_is_refused_with_nodes_in_memory() {
+    let mut service = Command::from(example("service"));
+    service.env("LISTEN", "127.0.0.1:0");
+    service
+        .env("DATABASE", database("refused"))
+        .kill_on_drop(true);
+
+    let output = soon("an exit", service.output()).await.unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("DATABASE needs LOCK_NODES"));
 }
 
 #[tokio::test]
