@@ -3,9 +3,9 @@
 //! `cargo run --example quickstart` needs no server. To use your own, set
 //! `LOCK_NODES=redis://127.0.0.1`.
 
-use std::{env, error::Error, io, time::Duration};
+use std::{env, error::Error, future::pending, io, time::Duration};
 
-use redlock_fifo::FifoRedlock;
+use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::time::sleep;
 
 /// How long the lock stays taken if its holder crashes. A living holder renews it.
@@ -18,21 +18,43 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Err(_) => FifoRedlock::in_memory(1),
     };
 
+    // Cleo hangs up after a second. The others never do.
     tokio::join!(
-        serve(&redlock, "Ann", 3000),
-        serve(&redlock, "Ben", 200),
-        hang_up(&redlock, "Cleo"),
-        serve(&redlock, "Dan", 0),
-        serve(&redlock, "Eve", 200),
+        serve(&redlock, "Ann", 3000, pending()),
+        serve(&redlock, "Ben", 200, pending()),
+        serve(&redlock, "Cleo", 200, sleep(Duration::from_secs(1))),
+        serve(&redlock, "Dan", 0, pending()),
+        serve(&redlock, "Eve", 200, pending()),
     );
 
     redlock.shutdown(Duration::from_secs(5)).await?;
     Ok(())
 }
 
-async fn print_in_turn(redlock: &FifoRedlock, who: &str, pages: u64) -> Result<(), Box<dyn Error>> {
+async fn serve(redlock: &FifoRedlock, who: &str, pages: u64, hang_up: impl Future<Output = ()>) {
     println!("{who} asks for the lock");
-    let guard = redlock.lock("printer", TTL).await?;
+
+    // Only the wait is in `select!`, so a hang-up cannot cut the work short.
+    let acquired = tokio::select! {
+        acquired = redlock.lock("printer", TTL) => acquired,
+        // Dropping the request gives up its place in the queue.
+        () = hang_up => {
+            println!("{who} hangs up, and leaves the queue");
+            return;
+        }
+    };
+
+    let outcome = match acquired {
+        Ok(guard) => print_in_turn(guard, who, pages).await,
+        Err(error) => Err(error.into()),
+    };
+    match outcome {
+        Ok(()) => println!("{who} is done"),
+        Err(error) => println!("{who} has failed: {error}"),
+    }
+}
+
+async fn print_in_turn(guard: LockGuard, who: &str, pages: u64) -> Result<(), Box<dyn Error>> {
     println!("{who} has the lock, and prints {pages} pages");
 
     // If the work fails, the guard is dropped, which also releases the lock.
@@ -49,19 +71,4 @@ async fn print(pages: u64) -> io::Result<()> {
     }
     sleep(Duration::from_millis(pages)).await;
     Ok(())
-}
-
-async fn serve(redlock: &FifoRedlock, who: &str, pages: u64) {
-    match print_in_turn(redlock, who, pages).await {
-        Ok(()) => println!("{who} is done"),
-        Err(error) => println!("{who} has failed: {error}"),
-    }
-}
-
-/// Gives up after a second. Dropping a request gives up its place in the queue.
-async fn hang_up(redlock: &FifoRedlock, who: &str) {
-    tokio::select! {
-        () = serve(redlock, who, 200) => {}
-        () = sleep(Duration::from_secs(1)) => println!("{who} hangs up, and leaves the queue"),
-    }
 }
