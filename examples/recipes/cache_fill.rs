@@ -1,10 +1,13 @@
 //! Fills a cache entry once, however many callers miss it at the same time.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
 use redlock_fifo::FifoRedlock;
 use tokio::sync::Mutex;
+
+/// Longer than a fill can take, unless it hangs.
+const LONGEST_FILL: Duration = Duration::from_secs(60);
 
 async fn cached(redlock: &FifoRedlock, cache: &Cache, key: &str) -> Result<String> {
     if let Some(value) = cache.lock().await.get(key) {
@@ -13,8 +16,17 @@ async fn cached(redlock: &FifoRedlock, cache: &Cache, key: &str) -> Result<Strin
 
     // A lock's name is a Redis key, so it must differ from the entry's.
     let request = redlock.lock(format!("fill:{key}"), Duration::from_secs(10));
-    let request = request.wait_timeout(Duration::from_secs(60)); // longer than a fill can take
-    request.run(|_lease| fill(cache, key)).await?
+    let request = request.wait_timeout(LONGEST_FILL).max_hold(LONGEST_FILL);
+    let guard = request.await?;
+
+    // Without this task, each caller that hangs up would drop the fill, and none might finish it.
+    let (cache, key) = (cache.clone(), key.to_owned());
+    let task = tokio::spawn(async move {
+        let outcome = guard.run(|_lease| fill(&cache, &key)).await;
+        let outcome = outcome.unwrap_or_else(|lost| Err(lost.into()));
+        outcome.inspect_err(|error| eprintln!("filling {key:?} failed: {error:#}"))
+    });
+    task.await?
 }
 
 async fn fill(cache: &Cache, key: &str) -> Result<String> {
@@ -29,9 +41,10 @@ async fn fill(cache: &Cache, key: &str) -> Result<String> {
 }
 
 /// These two stand in for your cache and your work.
-type Cache = Mutex<HashMap<String, String>>;
+type Cache = Arc<Mutex<HashMap<String, String>>>;
 async fn compute(key: &str) -> Result<String> {
     ensure!(!key.is_empty(), "there is no such entry");
+    tokio::time::sleep(Duration::from_millis(100)).await;
     Ok(format!(
         "{key} as of {:?}",
         std::time::UNIX_EPOCH.elapsed()?
@@ -55,4 +68,39 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     assert!(values.iter().all(|value| *value == values[0]));
     println!("ten callers got the value that one of them computed");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const PART_OF_A_FILL: Duration = Duration::from_millis(70);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fill_outlives_a_caller_that_hangs_up() {
+        let redlock = FifoRedlock::in_memory(1);
+        let cache = Cache::default();
+        let impatient_call = || timeout(PART_OF_A_FILL, cached(&redlock, &cache, "prices"));
+
+        impatient_call().await.expect_err("a hang-up");
+
+        let value = impatient_call().await.expect("the first caller's value");
+        assert!(value.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fill_that_hangs_loses_its_lock() {
+        let redlock = FifoRedlock::in_memory(1);
+        let cache = Cache::default();
+        let mut call = Box::pin(cached(&redlock, &cache, "prices"));
+        assert!(timeout(PART_OF_A_FILL, &mut call).await.is_err());
+
+        let _hung_cache = cache.lock().await;
+
+        let outcome = timeout(Duration::from_secs(600), call).await;
+        let error = outcome.expect("an end").unwrap_err();
+        assert!(error.to_string().contains("max_hold"), "{error}");
+    }
 }

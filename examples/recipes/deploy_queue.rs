@@ -31,7 +31,8 @@ async fn post_deploy(
 
 async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<()> {
     let lock = redlock
-        .lock("deploy", Duration::from_secs(10))
+        .lock("deploy", Duration::from_secs(30))
+        .max_hold(Duration::from_secs(3600)) // A deploy that hangs loses the lock after an hour.
         .wait_forever();
     let mut ticket = lock.enqueue().await?;
     let mut positions = ticket.positions();
@@ -44,7 +45,8 @@ async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<
     guard.run(|lease| deploy(lease.fencing_token())).await?
 }
 
-/// Stands in for your work.
+/// Stands in for your work. A child process outlives a lost lease, unless you stop it; see
+/// "A long job" in the manual's recipes.
 async fn deploy(_fencing_token: u64) -> Result<()> {
     Ok(())
 }

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use redlock_fifo::FifoRedlock;
+use redlock_fifo::{FifoRedlock, Lease};
 
-async fn with_scratch_space<T>(
+async fn with_scratch_space<T, F: Future<Output = Result<T>>>(
     redlock: &FifoRedlock,
     gigabytes: u32,
-    job: impl Future<Output = Result<T>>,
+    job: impl FnOnce(Lease) -> F,
 ) -> Result<T> {
     let disk = redlock.semaphore("scratch-disk", 100);
     let request = disk
-        .acquire_many(gigabytes, Duration::from_secs(10))
+        .acquire_many(gigabytes, Duration::from_secs(30))
         .wait_forever();
-    request.run(|_lease| job).await?
+    request.run(job).await?
 }
 
 /// Two jobs fit together. A large one has to wait for them, and a small one does not overtake it.
@@ -24,7 +24,7 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     use crate::stage::{shut_down_client, spawnable, until, until_waiting};
 
     assert!(
-        with_scratch_space(&shut_down_client().await?, 1, async { Ok(()) })
+        with_scratch_space(&shut_down_client().await?, 1, |_lease| async { Ok(()) })
             .await
             .is_err()
     );
@@ -32,7 +32,7 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     let started = Mutex::new(Vec::new());
     let may_finish = watch::Sender::new(false);
     let job = async |gigabytes| {
-        let work = async {
+        let work = |_lease| async {
             started.lock().await.push(gigabytes);
             may_finish
                 .subscribe()

@@ -1,7 +1,6 @@
 //! The handler that the README shows.
 
 use std::{
-    io,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -32,6 +31,7 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
     };
     let name = format!("invoice:{id}");
     let request = app.redlock.lock(name, Duration::from_secs(10));
+    let request = request.max_hold(Duration::from_secs(60)); // in case the payment hangs
     let outcome = tokio::select! {
         outcome = request.wait_timeout(Duration::from_secs(15)) => outcome,
         // Dropping the request gives up its place in the queue.
@@ -50,14 +50,14 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
 }
 
 async fn settle(id: u64, guard: LockGuard) -> StatusCode {
-    // `run` stops the payment if the lock is lost.
-    match guard.run(|_lease| charge(id)).await {
+    eprintln!("invoice {id}: charging"); // After a crash, this line is the only trace.
+    let outcome = guard.run(|_lease| charge(id)).await;
+    eprintln!("invoice {id}: {outcome:?}");
+    match outcome {
         Ok(Ok(())) => StatusCode::OK,
-        Ok(Err(_declined)) => StatusCode::PAYMENT_REQUIRED,
-        Err(lost) => {
-            eprintln!("invoice {id} may be half paid: {lost}");
-            StatusCode::INTERNAL_SERVER_ERROR
-        }
+        Ok(Err(ChargeError::Declined)) => StatusCode::PAYMENT_REQUIRED,
+        // After any other error, or a lost lock, the card may have been charged.
+        Ok(Err(_)) | Err(_) => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 
@@ -66,11 +66,21 @@ static BANK: Mutex<()> = Mutex::const_new(());
 static PAID: AtomicU32 = AtomicU32::new(0);
 
 const DECLINED_INVOICE: u64 = 13;
+const UNANSWERED_INVOICE: u64 = 14;
 
-async fn charge(invoice: u64) -> io::Result<()> {
+#[derive(Debug)]
+enum ChargeError {
+    Declined,
+    Unknown,
+}
+
+async fn charge(invoice: u64) -> Result<(), ChargeError> {
     let _bank = BANK.lock().await;
     if invoice == DECLINED_INVOICE {
-        return Err(io::Error::other("the card was declined"));
+        return Err(ChargeError::Declined);
+    }
+    if invoice == UNANSWERED_INVOICE {
+        return Err(ChargeError::Unknown);
     }
     PAID.fetch_add(1, Ordering::Relaxed);
     Ok(())
@@ -92,6 +102,10 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
     assert_eq!(
         call(redlock, DECLINED_INVOICE).await?,
         StatusCode::PAYMENT_REQUIRED
+    );
+    assert_eq!(
+        call(redlock, UNANSWERED_INVOICE).await?,
+        StatusCode::INTERNAL_SERVER_ERROR
     );
     assert_eq!(
         call(&shut_down_client().await?, 1).await?,
@@ -127,4 +141,25 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
 
     println!("only the payments that went through got the status 200");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_payment_that_hangs_loses_its_lock() {
+        let app = App {
+            redlock: FifoRedlock::in_memory(1),
+            waiting_room: Arc::new(Semaphore::new(1)),
+            stopping: CancellationToken::new(),
+        };
+        let _hung_bank = BANK.lock().await;
+
+        let status = timeout(Duration::from_secs(600), pay(State(app), Path(1))).await;
+
+        assert_eq!(status, Ok(StatusCode::INTERNAL_SERVER_ERROR));
+    }
 }
