@@ -162,7 +162,7 @@ impl LockGuard {
     ///
     /// Dropping this future drops `work` and releases the lock in the background. Anything that
     /// `work` has spawned or sent goes on without the lock, so a handler needs
-    /// [a task that keeps the guard](crate::LockRequest#keep-the-guard).
+    /// [a task that keeps the guard](crate::docs::recipes#work-begins-and-ends-inside-run).
     ///
     /// # Errors
     ///
@@ -367,28 +367,58 @@ impl fmt::Debug for LockGuard {
 ///
 /// # Examples
 ///
-/// Nothing can stop a blocking task from outside, so it checks the lease between its steps.
-/// `tokio::spawn` [keeps the guard](crate::LockRequest#keep-the-guard) even if a caller hangs up.
+/// Nothing can stop a blocking task from outside, so it checks the lease before each step, including
+/// the last. `tokio::spawn` [keeps the guard](crate::docs::recipes#work-begins-and-ends-inside-run)
+/// even if a caller hangs up.
 ///
 /// ```
-/// # use std::time::Duration;
+/// # use std::{io, sync::Mutex, time::Duration};
+/// # use redlock_fifo::{Lease, LockGuard};
+/// # use tokio::task::spawn_blocking;
+/// fn export(lease: &Lease) -> io::Result<()> {
+///     // Each holder has a draft of its own, so a late write cannot spoil the next holder's.
+///     let draft = format!("export-{}.tmp", lease.fencing_token());
+///     for page in 0..100 {
+///         ensure_held(lease)?;
+///         write_page(&draft, page)?;
+///     }
+///     ensure_held(lease)?;
+///     rename(&draft, "export.csv")
+/// }
+///
+/// fn ensure_held(lease: &Lease) -> io::Result<()> {
+///     if !lease.is_held() {
+///         return Err(io::Error::other("the lease was lost"));
+///     }
+///     Ok(())
+/// }
+///
+/// # static DROPPED_AT_LAST_PAGE: Mutex<Option<LockGuard>> = Mutex::new(None);
+/// # fn write_page(_: &str, page: u32) -> io::Result<()> {
+/// #     DROPPED_AT_LAST_PAGE.lock().unwrap().take_if(|_| page == 99);
+/// #     Ok(())
+/// # }
+/// # fn rename(_: &str, _: &str) -> io::Result<()> { Ok(()) }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-/// # fn export(_page: u32, _token: u64) -> std::io::Result<()> { Ok(()) }
-/// let guard = redlock.lock("export", Duration::from_secs(10)).await?;
-/// let work = guard.run(|lease| {
-///     tokio::task::spawn_blocking(move || {
-///         for page in (0..100).take_while(|_| lease.is_held()) {
-///             export(page, lease.fencing_token())?;
-///         }
-///         std::io::Result::Ok(())
-///     })
+/// let request = redlock.lock("export", Duration::from_secs(30));
+/// let guard = request.max_hold(Duration::from_secs(3600)).await?;
+/// let task = tokio::spawn(async move {
+///     let outcome = guard.run(|lease| spawn_blocking(move || export(&lease))).await;
+///     eprintln!("export: {outcome:?}");
+///     outcome
 /// });
-/// let outcome = tokio::spawn(work).await?;
+/// let outcome = task.await?;
 ///
 /// // The lease, the blocking task and the export can each fail.
 /// outcome???;
+/// #
+/// # // An export fails even if it loses its lease only during the last page.
+/// # let guard = redlock.lock("export", Duration::from_secs(30)).await?;
+/// # let lease = guard.lease();
+/// # *DROPPED_AT_LAST_PAGE.lock().unwrap() = Some(guard);
+/// # assert!(export(&lease).is_err());
 /// # Ok(())
 /// # }
 /// ```

@@ -60,21 +60,7 @@ use crate::{
 ///
 /// [`run`](Self::run) avoids all of them, because it starts your work only under the lock.
 ///
-/// **The guard must also outlive the work.** If a caller hangs up, axum drops the handler. That
-/// releases the lock, even under `run`. But spawned tasks, `spawn_blocking` closures and database
-/// statements go on, beside the next holder's work.
-///
-/// So wait for the guard in the handler, where a hang-up frees the place in the queue. Then give
-/// the guard and the work a task of their own, with `tokio::spawn(guard.run(work))`. The work must
-/// await everything that it starts. Log failures inside the task, because the handler may be gone.
-///
-/// - A `timeout` or `select!` around the work also releases the lock early, even inside the task.
-///   To reply sooner, put the timeout around the task's `JoinHandle`, and let the task finish. To
-///   stop a slow statement, use the database's own timeout.
-/// - A `move` closure or an `async move` block captures the guard only if it uses the guard, as
-///   `guard.run(work)` does. `let _ = guard` is not a use, and the compiler does not warn.
-/// - Blocking work needs such a task too. `run` cannot stop that work if the lease is lost, so the
-///   work must also check its lease, as in the example on [`Lease`].
+/// The guard must also [outlive the work](crate::docs::recipes#work-begins-and-ends-inside-run).
 ///
 /// # Cancel safety
 ///
@@ -274,7 +260,7 @@ impl LockRequest {
     ///
     /// Dropping this future drops `work` and releases the lock in the background. Anything that
     /// `work` has spawned or sent goes on without the lock, so a handler needs
-    /// [a task that keeps the guard](Self#keep-the-guard).
+    /// [a task that keeps the guard](crate::docs::recipes#work-begins-and-ends-inside-run).
     ///
     /// # Errors
     ///
@@ -419,7 +405,8 @@ impl LockRequest {
     /// # Cancel safety
     ///
     /// Dropping this future drops `work`, and the next candidate leads. Anything that `work` has
-    /// spawned or sent [goes on without the lock](Self#keep-the-guard).
+    /// spawned or sent
+    /// [goes on without the lock](crate::docs::recipes#work-begins-and-ends-inside-run).
     ///
     /// # Errors
     ///
