@@ -32,8 +32,9 @@
 //! [`.wait_timeout(duration)`](LockRequest::wait_timeout) to change that.
 //!
 //! Unlike a mutex, a distributed lock can be lost while you hold it. These pages therefore call a
-//! holder's claim on a lock its *lease*. [`run`](LockRequest::run) stops your work when the lease
-//! is lost, before anyone else gets the lock. In a handler, give the guard and the work
+//! holder's claim on a lock its *lease*. [`run`](LockRequest::run) drops your work when the lease
+//! is lost, before anyone else gets the lock. A statement that was already sent goes on. In a
+//! handler, give the guard and the work
 //! [a task of their own](docs::recipes#work-begins-and-ends-inside-run).
 //!
 //! # Which call

@@ -19,12 +19,14 @@ async fn cached(redlock: &FifoRedlock, cache: &Cache, key: &str) -> Result<Strin
     let request = request.wait_timeout(LONGEST_FILL).max_hold(LONGEST_FILL);
     let guard = request.await?;
 
-    // Without this task, each caller that hangs up would drop the fill, and none might finish it.
+    // The fill has its own task, so it finishes even if the caller hangs up.
     let (cache, key) = (cache.clone(), key.to_owned());
     let task = tokio::spawn(async move {
         let outcome = guard.run(|_lease| fill(&cache, &key)).await;
-        let outcome = outcome.unwrap_or_else(|lost| Err(lost.into()));
-        outcome.inspect_err(|error| eprintln!("filling {key:?} failed: {error:#}"))
+        if !matches!(outcome, Ok(Ok(_))) {
+            eprintln!("filling {key:?} failed: {outcome:?}");
+        }
+        outcome?
     });
     task.await?
 }

@@ -45,8 +45,8 @@ async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<
     guard.run(|lease| deploy(lease.fencing_token())).await?
 }
 
-/// Stands in for your work. A child process outlives a lost lease, unless you stop it; see
-/// "A long job" in the manual's recipes.
+/// Stands in for your work. A restart of Redis can end the lease, and a child process then runs on
+/// beside the next deploy. "A long job" in the manual's recipes says how to stop it.
 async fn deploy(_fencing_token: u64) -> Result<()> {
     Ok(())
 }

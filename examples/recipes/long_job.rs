@@ -22,7 +22,7 @@ async fn import(redlock: &FifoRedlock, ttl: Duration, store: &Store) -> Result<(
         .await?
 }
 
-/// Stands in for your database, whose calls should both check and record the fencing token.
+/// Stands in for your database. Each call should refuse an older fencing token, and record its own.
 #[derive(Default)]
 struct Store(Mutex<Vec<usize>>);
 

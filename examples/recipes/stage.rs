@@ -17,7 +17,7 @@ pub(crate) async fn shut_down_client() -> Result<FifoRedlock> {
     Ok(redlock)
 }
 
-/// Checks at compile time that a recipe also works inside `tokio::spawn` or an axum handler.
+/// Checks at compile time that a recipe's future is `Send`, as `tokio::spawn` requires.
 pub(crate) fn spawnable<F: Future + Send>(recipe: F) -> F {
     recipe
 }

@@ -23,8 +23,11 @@ async fn transfer(
     let task = tokio::spawn(async move {
         // The one fencing token is good for both accounts.
         let booking = guard.run(|lease| bank.book(&from, &to, sum, lease.fencing_token()));
-        let outcome = booking.await.unwrap_or_else(|lost| Err(lost.into()));
-        outcome.inspect_err(|error| eprintln!("{sum} from {from} to {to} unconfirmed: {error:#}"))
+        let outcome = booking.await;
+        if !matches!(outcome, Ok(Ok(()))) {
+            eprintln!("a transfer of {sum} from {from} to {to} may have failed: {outcome:?}");
+        }
+        outcome?
     });
     task.await?
 }

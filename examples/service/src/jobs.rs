@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_STEP: Duration = Duration::from_secs(60);
 
 /// A report that takes this long counts as hung, and loses its lock. Keep this far above your job's
-/// real time, because the job is cut short then, and a statement that it has sent goes on.
+/// usual duration. A statement that was already sent goes on, so fence it or make it safe to repeat.
 const LONGEST_REPORT: Duration = Duration::from_secs(600);
 
 /// How long a tick waits for Redis. This outlasts the longest pause after a failover.
@@ -113,7 +113,7 @@ async fn report(app: &App, tick: u64) -> anyhow::Result<()> {
         Err(error) => return Err(error.into()),
     };
 
-    // Inside `run`, the second lock can still be taken during a shutdown.
+    // The job takes another lock, which a shutdown allows only inside `run`.
     guard.run(|_lease| report_unless_running(app, tick)).await?
 }
 

@@ -24,7 +24,7 @@ const FOREIGN_KEY: &str = "not revoked, because another program has set the key.
                            lock, stop its holder first. Then let the lock expire, or free it with \
                            that library.";
 
-/// A shorter start of an id could match by chance when a client name, such as `db`, is meant.
+/// Without this minimum, the client name `db` would also match any id that begins with `db`.
 const SHORTEST_ID_PREFIX: usize = 8;
 
 /// Ends the lease of the holder that `args` names, and returns the exit code.
