@@ -233,7 +233,8 @@ pub(crate) struct Revoke {
     /// The holder to revoke: its id, the first eight or more characters of its id, or its client
     /// name (default: the only holder)
     ///
-    /// If the lock has more than 1,000 holders, take the whole id from `show --json`.
+    /// Each node lists at most 1,000 holders. If the lock may have more, take the whole id from
+    /// `show --json`, and decode it with `jq -r`.
     #[arg(
         long,
         value_name = "HOLDER",
