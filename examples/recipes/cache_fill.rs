@@ -19,16 +19,16 @@ async fn cached(redlock: &FifoRedlock, cache: &Cache, key: &str) -> Result<Strin
     let request = request.wait_timeout(LONGEST_FILL).max_hold(LONGEST_FILL);
     let guard = request.await?;
 
-    // The fill has its own task, so it finishes even if the caller hangs up.
     let (cache, key) = (cache.clone(), key.to_owned());
-    let task = tokio::spawn(async move {
-        let outcome = guard.run(|_lease| fill(&cache, &key)).await;
-        if !matches!(outcome, Ok(Ok(_))) {
-            eprintln!("filling {key:?} failed: {outcome:?}");
-        }
-        outcome?
+    let work = guard.run(|_lease| async move {
+        let outcome = fill(&cache, &key).await;
+        // Log here, because a stopping process may exit as soon as the lock is released.
+        outcome.inspect_err(|error| eprintln!("filling {key:?} failed: {error:#}"))
     });
-    task.await?
+
+    // The fill has its own task, so it finishes even if the caller hangs up.
+    let task = tokio::spawn(async { work.await.inspect_err(|lost| eprintln!("{lost}")) });
+    task.await??
 }
 
 async fn fill(cache: &Cache, key: &str) -> Result<String> {

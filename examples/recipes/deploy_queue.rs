@@ -42,7 +42,14 @@ async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<
             Some(ahead) = positions.next() => report(&format!("{ahead} ahead")),
         }
     };
-    guard.run(|lease| deploy(lease.fencing_token())).await?
+
+    let work = guard.run(|lease| async move {
+        let outcome = deploy(lease.fencing_token()).await;
+        // Log here, because a stopping process may exit as soon as the lock is released.
+        eprintln!("deploy ended: {outcome:?}");
+        outcome
+    });
+    work.await?
 }
 
 /// Stands in for your work. A restart of Redis can end the lease, and a child process then runs on

@@ -50,10 +50,14 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
 }
 
 async fn settle(id: u64, guard: LockGuard) -> StatusCode {
-    eprintln!("invoice {id}: charging"); // After a crash, this line is the only trace.
-    let outcome = guard.run(|_lease| charge(id)).await;
-    eprintln!("invoice {id}: {outcome:?}");
-    match outcome {
+    let work = |_lease| async move {
+        eprintln!("invoice {id}: charging"); // After a crash, this line is the only trace.
+        let outcome = charge(id).await;
+        eprintln!("invoice {id}: {outcome:?}"); // A stopping process may exit before `run` returns.
+        outcome
+    };
+    let outcome = guard.run(work).await;
+    match outcome.inspect_err(|lost| eprintln!("invoice {id} may be half paid: {lost}")) {
         Ok(Ok(())) => StatusCode::OK,
         Ok(Err(ChargeError::Declined)) => StatusCode::PAYMENT_REQUIRED,
         // After any other error, or a lost lock, the card may have been charged.

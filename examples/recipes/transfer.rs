@@ -18,18 +18,17 @@ async fn transfer(
     let request = request.wait_timeout(Duration::from_secs(5));
     let guard = request.max_hold(Duration::from_secs(60)).await?;
 
-    // Without this task, a caller that hangs up would release the locks in mid-transaction.
     let (bank, from, to) = (bank.clone(), from.to_owned(), to.to_owned());
-    let task = tokio::spawn(async move {
+    let work = guard.run(move |lease| async move {
         // The one fencing token is good for both accounts.
-        let booking = guard.run(|lease| bank.book(&from, &to, sum, lease.fencing_token()));
-        let outcome = booking.await;
-        if !matches!(outcome, Ok(Ok(()))) {
-            eprintln!("a transfer of {sum} from {from} to {to} may have failed: {outcome:?}");
-        }
-        outcome?
+        let outcome = bank.book(&from, &to, sum, lease.fencing_token()).await;
+        // Log here, because a stopping process may exit as soon as the locks are released.
+        outcome.inspect_err(|error| eprintln!("transfer of {sum} from {from} to {to}: {error:#}"))
     });
-    task.await?
+
+    // Without this task, a caller that hangs up would release the locks in mid-transaction.
+    let task = tokio::spawn(async { work.await.inspect_err(|lost| eprintln!("{lost}")) });
+    task.await??
 }
 
 /// Stands in for your database. It loses updates if two bookings on an account overlap.

@@ -377,6 +377,7 @@ impl fmt::Debug for LockGuard {
 /// # use tokio::task::spawn_blocking;
 /// fn export(lease: &Lease) -> io::Result<()> {
 ///     // Each holder has a draft of its own, so a late write cannot spoil the next holder's.
+///     // A failed export leaves its draft behind, so delete old drafts now and then.
 ///     let draft = format!("export-{}.tmp", lease.fencing_token());
 ///     for page in 0..100 {
 ///         ensure_held(lease)?;
@@ -404,11 +405,10 @@ impl fmt::Debug for LockGuard {
 /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
 /// let request = redlock.lock("export", Duration::from_secs(30));
 /// let guard = request.max_hold(Duration::from_secs(3600)).await?;
-/// let task = tokio::spawn(async move {
-///     let outcome = guard.run(|lease| spawn_blocking(move || export(&lease))).await;
-///     eprintln!("export: {outcome:?}");
-///     outcome
+/// let work = guard.run(|lease| {
+///     spawn_blocking(move || export(&lease).inspect_err(|error| eprintln!("export: {error}")))
 /// });
+/// let task = tokio::spawn(async { work.await.inspect_err(|lost| eprintln!("{lost}")) });
 /// let outcome = task.await?;
 ///
 /// // The lease, the blocking task and the export can each fail.

@@ -1,11 +1,11 @@
 //! The background work: a leader, and a job that one replica runs at each tick.
 //!
 //! Nothing awaits these tasks. `shutdown` waits for the work that runs under a lock, and fails the
-//! requests that are still waiting for one.
+//! requests that are still waiting for one. The process may exit as soon as the locks are released,
+//! so the work logs its outcome before that.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::Context;
 use redlock_fifo::{ErrorKind, Lease};
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
@@ -32,43 +32,41 @@ const TICK_HOLD: Duration = Duration::from_secs(120);
 /// Stands for election until the process stops. One replica at a time does the housekeeping.
 pub async fn lead(app: App) {
     while !app.stopping.is_cancelled() {
+        // `redlock-fifo show leader` displays the label.
+        let election = app
+            .redlock
+            .lock("leader", app.settings.lock_ttl)
+            .label(&app.settings.listen);
+
         // Without this task, a panic in the work would end the loop for good.
-        match tokio::spawn(stand_for_election(app.clone())).await {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error!("{error:#}"),
-            Err(error) => error!(%error, "resigned, because the housekeeping has panicked"),
+        let app = app.clone();
+        let task = tokio::spawn(election.lead(|lease| keep_house(app, lease)));
+
+        // `lead` itself waits out outages and lost leases. It gives up if Redis refuses the
+        // password, but that may be mended later, and the service needs a leader again then.
+        match task.await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) if *error.kind() == ErrorKind::ShutDown => return,
+            Ok(Err(error)) => error!(%error, "cannot stand for election"),
+            Err(error) if error.is_cancelled() => return,
+            Err(error) => error!(%error, "the housekeeping has panicked; resigning"),
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Returns `Ok` only when the process stops.
-async fn stand_for_election(app: App) -> anyhow::Result<()> {
-    // `redlock-fifo show leader` displays the label.
-    let election = app
-        .redlock
-        .lock("leader", app.settings.lock_ttl)
-        .label(&app.settings.listen);
-
-    // `lead` itself waits out outages and lost leases. It gives up if Redis refuses the
-    // password, but that may be mended later, and the service needs a leader again then.
-    match election.lead(|lease| keep_house(&app, lease)).await {
-        Ok(outcome) => outcome.context("resigned, because the housekeeping has failed"),
-        Err(error) if *error.kind() == ErrorKind::ShutDown => Ok(()),
-        Err(error) => Err(error).context("cannot stand for election"),
-    }
-}
-
 /// The leader's work. Returning resigns, so this finishes its step when the process stops.
-async fn keep_house(app: &App, lease: Lease) -> anyhow::Result<()> {
+async fn keep_house(app: App, lease: Lease) {
     info!(fencing_token = lease.fencing_token(), "this replica leads");
     while !app.stopping.is_cancelled() {
         // A hung step may go on beside the next leader's, so it must be fenced or safe to repeat.
-        let step = timeout(LONGEST_STEP, app.store.prune_reports());
-        step.await.context("a step has hung")??;
+        let outcome = timeout(LONGEST_STEP, app.store.prune_reports()).await;
+        if !matches!(outcome, Ok(Ok(()))) {
+            error!(?outcome, "the housekeeping has failed or hung; resigning");
+            return;
+        }
         app.stopping.run_until_cancelled(sleep(PAUSE)).await;
     }
-    Ok(())
 }
 
 /// Every replica tries the job at each tick, and one of them runs it.
@@ -108,8 +106,10 @@ async fn report(app: &App, tick: u64) -> anyhow::Result<()> {
         Ok(guard) => guard,
         // Another replica has this tick.
         Err(error) if error.is_busy() => return Ok(()),
-        // This replica is stopping, and leaves the tick to the others.
-        Err(error) if *error.kind() == ErrorKind::ShutDown => return Ok(()),
+        Err(error) if *error.kind() == ErrorKind::ShutDown => {
+            warn!(tick, "stopping, so only another replica can run this tick");
+            return Ok(());
+        }
         Err(error) => return Err(error.into()),
     };
 
@@ -124,13 +124,16 @@ async fn report_unless_running(app: &App, tick: u64) -> anyhow::Result<()> {
     let guard = match request.wait_for_servers(SERVER_WAIT).try_acquire().await {
         Ok(guard) => guard,
         Err(error) if error.is_busy() => {
-            warn!(tick, "skipped a tick, because another report is under way");
+            warn!(tick, "skipped a tick, because another report has the lock");
             return Ok(());
         }
         Err(error) => return Err(error.into()),
     };
 
-    guard.run(|_lease| app.store.add_report(tick)).await??;
-    info!(tick, "wrote the report");
+    info!(tick, "writing the report");
+    match guard.run(|_lease| app.store.add_report(tick)).await? {
+        Ok(()) => info!(tick, "wrote the report"),
+        Err(error) => error!(%error, tick, "the report has failed"),
+    }
     Ok(())
 }
