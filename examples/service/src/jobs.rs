@@ -71,8 +71,9 @@ async fn keep_house(app: App, lease: Lease) {
 
 /// Every replica tries the job at each tick, and one of them runs it.
 ///
-/// A tick that finds another run under way is skipped, with a warning. So let each run do all the
-/// work that is due, not only that of its own tick.
+/// A tick that finds another run under way is skipped, with a warning. A tick is also missed if all
+/// replicas stop while it waits for Redis, and they may exit before they have logged that. So let
+/// each run do all the work that is due, not only that of its own tick.
 pub async fn report_at_each_tick(app: App) {
     let interval = app.settings.tick.as_millis() as u64;
     let mut tick = 0;
