@@ -2,18 +2,19 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::mpsc,
+    pin::pin,
+    sync::{Arc, mpsc},
+    task::{Context, Wake, Waker},
     time::Duration,
 };
 
 use futures::{FutureExt, StreamExt};
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryDeployment};
-use test_support::events::set_default;
+use test_support::events::Listener;
 use tokio::{
     runtime::{Builder, Runtime},
     time::{Instant, sleep, timeout},
 };
-use tracing_subscriber::{Layer, Registry, layer::Context};
 
 use crate::rig::{Outcome, RawKeys, TIMEOUT, lengthen, with_defaults};
 
@@ -222,29 +223,36 @@ fn a_client_whose_runtime_ended_in_a_panic_says_that_it_has_stopped() {
     );
 }
 
-/// A subscriber that panics when a renewal is reported, which happens on the client's background
-/// task.
-struct PanicsAtRenewal;
+/// A waker that panics, and so ends the task that wakes it.
+struct PanicsWhenWoken;
 
-impl Layer<Registry> for PanicsAtRenewal {
-    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, Registry>) {
-        if event.metadata().fields().field("margin_ms").is_some() {
-            resume_unwind(Box::new("the user's own"));
-        }
+impl Wake for PanicsWhenWoken {
+    fn wake(self: Arc<Self>) {
+        resume_unwind(Box::new("the user's own"));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time() {
     let cluster = MemoryDeployment::new(3);
-    let _set = set_default(PanicsAtRenewal);
+    let (listener, _listening) = Listener::listen();
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
+
+    // The client's background task wakes this request when the nodes have replied.
+    let waker = Waker::from(Arc::new(PanicsWhenWoken));
+    let mut request = pin!(redlock.lock("doomed", TTL).into_future());
+    let polled = request.poll_unpin(&mut Context::from_waker(&waker));
+    assert!(polled.is_pending());
 
     sleep(TTL / 2).await;
     assert_eq!(
         redlock.lock("other", TTL).await.kind(),
         Err(ErrorKind::Stopped)
+    );
+    assert_eq!(
+        listener.only("client stopped").get("cause"),
+        "its background task has panicked"
     );
     assert!(guard.is_held());
     assert_eq!(guard.lost().await, LeaseLost::Expired);

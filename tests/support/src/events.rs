@@ -134,9 +134,13 @@ impl Layer<Registry> for Listener {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, Registry>) {
+        // The crate ignores a panic here, even one in its own `Display` of a field. Locking first
+        // lets such a panic poison the list, which fails the test.
+        let mut all = self.0.lock().unwrap();
+
         let mut told = Logged::new(event.metadata());
         event.record(&mut told);
-        self.0.lock().unwrap().push(told);
+        all.push(told);
     }
 }
 

@@ -2,10 +2,14 @@
 //!
 //! The `DebuggingRecorder` of metrics-util would not do. Its snapshots reset all values, leave out
 //! metrics that are described but not yet used, and do not show whether a gauge was set.
+//!
+//! The crate ignores a recorder's panic. So the callbacks only note each mistake, and the test fails
+//! when the recorder is dropped.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
+    thread,
 };
 
 use metrics::{
@@ -23,6 +27,8 @@ pub struct Ledger {
     series: Mutex<BTreeMap<String, Vec<f64>>>,
     /// The names of the described metrics.
     described: Mutex<BTreeSet<String>>,
+    /// What the crate should not have reported.
+    mistakes: Mutex<BTreeSet<String>>,
 }
 
 /// The handle of one series in a ledger.
@@ -51,7 +57,8 @@ impl CounterFn for Entry {
     }
 
     fn absolute(&self, _: u64) {
-        unreachable!("counters only rise");
+        self.ledger
+            .note_mistake(&self.name, "was set, but counters only rise");
     }
 }
 
@@ -65,7 +72,8 @@ impl GaugeFn for Entry {
     }
 
     fn set(&self, _: f64) {
-        unreachable!("several clients share a gauge");
+        self.ledger
+            .note_mistake(&self.name, "was set, but several clients share a gauge");
     }
 }
 
@@ -80,17 +88,24 @@ pub struct Recorded(pub Arc<Ledger>);
 
 impl Recorded {
     fn described(&self, key: &KeyName, kind: &str) {
-        assert_eq!(listed().get(key.as_str()), Some(&kind), "{key:?}");
+        let name = key.as_str();
+        if listed().get(name) != Some(&kind) {
+            self.0
+                .note_mistake(name, &format!("is not listed as a {kind}"));
+        }
+
         let mut all = self.0.described.lock().unwrap();
-        all.insert(key.as_str().to_owned());
+        all.insert(name.to_owned());
     }
 
     /// Returns the handle of `key`, under a name such as `waiters{mode=shared}`.
     fn entry(&self, key: &Key) -> Arc<Entry> {
         let name = key.name();
-        assert!(listed().contains_key(name), "{name} is not listed");
+        if !listed().contains_key(name) {
+            self.0.note_mistake(name, "is not listed");
+        }
 
-        let name = name.strip_prefix("redlock_fifo_").expect("our prefix");
+        let name = name.trim_start_matches("redlock_fifo_");
         let labels: Vec<_> = key
             .labels()
             .map(|label| format!("{}={}", label.key(), label.value()))
@@ -128,6 +143,16 @@ impl Recorder for Recorded {
     }
 }
 
+impl Drop for Recorded {
+    fn drop(&mut self) {
+        // A second panic would hide the first.
+        if !thread::panicking() {
+            let mistakes = self.0.mistakes.lock().unwrap().clone();
+            assert!(mistakes.is_empty(), "{mistakes:#?}");
+        }
+    }
+}
+
 /// The rows of the metrics: name and kind.
 pub fn listed() -> BTreeMap<&'static str, &'static str> {
     let rows = PAGE
@@ -152,5 +177,10 @@ impl Ledger {
 
     pub fn sum(&self, name: &str) -> f64 {
         self.values(name).iter().sum()
+    }
+
+    fn note_mistake(&self, name: &str, problem: &str) {
+        let mut mistakes = self.mistakes.lock().unwrap();
+        mistakes.insert(format!("{name} {problem}"));
     }
 }
