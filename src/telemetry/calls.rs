@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
-use tracing::{Instrument, Span, debug, debug_span, field::Empty, warn};
+use tracing::{Instrument, Span, debug_span, field::Empty};
 
 use super::{
     TARGET,

@@ -62,17 +62,17 @@ impl Meter<'_> {
 
     pub(super) fn count(self, name: &'static str, by: u64, label: Label) {
         #[cfg(feature = "metrics")]
-        metrics::counter!(name, self.labels(label)).increment(by);
+        super::ignore_panic(|| metrics::counter!(name, self.labels(label)).increment(by));
     }
 
     pub(super) fn change(self, name: &'static str, by: i32) {
         #[cfg(feature = "metrics")]
-        metrics::gauge!(name, self.labels(None)).increment(by);
+        super::ignore_panic(|| metrics::gauge!(name, self.labels(None)).increment(by));
     }
 
     pub(super) fn observe(self, name: &'static str, value: f64, label: Label) {
         #[cfg(feature = "metrics")]
-        metrics::histogram!(name, self.labels(label)).record(value);
+        super::ignore_panic(|| metrics::histogram!(name, self.labels(label)).record(value));
     }
 
     #[cfg(feature = "metrics")]
@@ -102,7 +102,7 @@ pub(crate) fn describe() {
     ];
 
     #[cfg(feature = "metrics")]
-    describe_all();
+    super::ignore_panic(describe_all);
 
     for series in MODES.map(Meter::Mode) {
         for name in [HANDOFFS, RENEWALS, SPLIT_VOTES, UNPOLLED] {

@@ -2,8 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tracing::{debug, error, info, warn};
-
 use super::{
     TARGET,
     limits::Limits,

@@ -1,19 +1,44 @@
 //! A service that uses `log`, and has no `tracing` subscriber.
 
-use std::{sync::Mutex, time::Duration};
+mod outage;
+
+use std::{
+    cell::{Cell, RefCell},
+    panic::resume_unwind,
+    time::Duration,
+};
 
 use log::{LevelFilter, Log, Metadata, Record};
 use redlock_fifo::FifoRedlock;
 
-struct Lines(Mutex<String>);
+// A process has only one logger, so each test keeps its state on its own thread.
+thread_local! {
+    static LINES: RefCell<String> = const { RefCell::new(String::new()) };
+    static IS_DISK_FULL: Cell<bool> = const { Cell::new(false) };
+}
 
-impl Log for Lines {
+struct Logger;
+
+impl Logger {
+    fn install() {
+        // This fails if another test has come first.
+        let _ = log::set_logger(&Self);
+        log::set_max_level(LevelFilter::Info);
+    }
+}
+
+impl Log for Logger {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
         true
     }
 
     fn log(&self, record: &Record<'_>) {
-        *self.0.lock().unwrap() += &format!("{}: {}\n", record.target(), record.args());
+        let line = format!("{}: {}\n", record.target(), record.args());
+        LINES.with_borrow_mut(|lines| *lines += &line);
+
+        if IS_DISK_FULL.get() {
+            resume_unwind(Box::new("the disk is full"));
+        }
     }
 
     fn flush(&self) {}
@@ -21,14 +46,23 @@ impl Log for Lines {
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_lease_reaches_the_logger() {
-    static LINES: Lines = Lines(Mutex::new(String::new()));
-    log::set_logger(&LINES).unwrap();
-    log::set_max_level(LevelFilter::Warn);
+    Logger::install();
 
     let redlock = FifoRedlock::in_memory(1);
     let _guard = redlock.lock("r", Duration::from_secs(10)).await.unwrap();
     redlock.lose_lease("r");
 
-    let lines = LINES.0.lock().unwrap().clone();
+    let lines = LINES.take();
     assert!(lines.contains("redlock_fifo: lease lost"), "{lines}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_logger_that_panics_stops_no_locks() {
+    Logger::install();
+    IS_DISK_FULL.set(true);
+
+    outage::assert_locks_survive_outages().await;
+
+    let lines = LINES.take();
+    assert!(lines.contains("redlock_fifo: node is back"), "{lines}");
 }
