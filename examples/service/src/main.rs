@@ -15,7 +15,11 @@ mod settings;
 mod store;
 mod waiting_room;
 
-use std::{io, sync::Arc};
+use std::{
+    io::{self, Write},
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use redlock_fifo::FifoRedlock;
 use tokio::{
@@ -42,7 +46,13 @@ struct App {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     // The library's warnings say what is wrong with Redis, and what to do about it.
-    tracing_subscriber::fmt().with_writer(io::stderr).init();
+    //
+    // With `log_internal_errors`, each line that cannot be written would panic. Without it, the
+    // service takes payments without logging them while the log's disk is full.
+    tracing_subscriber::fmt()
+        .with_writer(io::stderr)
+        .log_internal_errors(false)
+        .init();
 
     let settings = Settings::from_env()?;
     let store = Store::open(&settings.database)?;
@@ -59,8 +69,7 @@ async fn main() -> anyhow::Result<()> {
         settings: Arc::new(settings),
         stopping: CancellationToken::new(),
     };
-    println!("Listening on {address}. Try a payment; those above 10000 cents are declined:");
-    println!("  curl -i -X POST http://{address}/accounts/1/top-up/500");
+    let _ = print_banner(address);
 
     let server = axum::serve(listener, routes::router(app.clone()))
         .with_graceful_shutdown(app.stopping.clone().cancelled_owned());
@@ -87,6 +96,16 @@ async fn main() -> anyhow::Result<()> {
     app.redlock.shutdown(time_left).await?;
     info!("stopped");
     Ok(())
+}
+
+/// Unlike `println!`, this does not panic if stdout is on a full disk.
+fn print_banner(address: SocketAddr) -> io::Result<()> {
+    writeln!(
+        io::stdout(),
+        "Listening on {address}. Try a payment:
+  curl -i -X POST http://{address}/accounts/1/top-up/500
+Those above 10000 cents are declined, and 9999 fails with an unknown outcome."
+    )
 }
 
 /// Completes on SIGTERM or Ctrl-C.

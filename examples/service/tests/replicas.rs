@@ -39,6 +39,16 @@ struct Replica {
 impl Replica {
     async fn start(variables: &[(&str, &str)]) -> Self {
         let log = Log::default();
+        Self::start_with(variables, log.pipe(), log).await
+    }
+
+    /// Starts a replica that fails to write each line of its log, because nobody reads the pipe.
+    async fn with_broken_log(server: &Server) -> Self {
+        let (_, stderr) = io::pipe().unwrap();
+        Self::start_with(&[("LOCK_NODES", &server.url())], stderr, Log::default()).await
+    }
+
+    async fn start_with(variables: &[(&str, &str)], stderr: io::PipeWriter, log: Log) -> Self {
         let mut command = Command::from(example("service"));
         command
             .env("LISTEN", "127.0.0.1:0")
@@ -46,7 +56,7 @@ impl Replica {
         command
             .envs(variables.iter().copied())
             .stdout(Stdio::piped())
-            .stderr(log.pipe())
+            .stderr(stderr)
             .kill_on_drop(true);
         let mut process = command.spawn().unwrap();
 
@@ -282,6 +292,22 @@ async fn it_runs_without_any_setting() {
     assert_eq!(call(&replica.address, "GET /healthz").await, Some(200));
 
     replica.signal("INT");
+    replica.exits_cleanly().await;
+}
+
+#[tokio::test]
+async fn payments_go_on_while_the_log_cannot_be_written() {
+    let server = Server::start();
+    let mut replica = Replica::with_broken_log(&server).await;
+    assert_eq!(call(&replica.address, ACCEPTED).await, Some(200));
+
+    // The library warns of the lost connection.
+    server.run("CLIENT KILL TYPE normal");
+    server.run("CLIENT KILL TYPE pubsub");
+    let is_served = async || call(&replica.address, ACCEPTED).await == Some(200);
+    eventually("a payment is served", is_served).await;
+
+    replica.signal("TERM");
     replica.exits_cleanly().await;
 }
 
