@@ -825,11 +825,7 @@ async fn sentinels_that_lack_the_primarys_password_are_found() {
     let url = format!("redis+sentinel://:{SECRET}@{hosts}/locks?sentinel_count=2");
 
     for sentinel in &sentinels {
-        let details = || sentinel.command(&["SENTINEL", "MASTER", "locks"]);
-        let knows_run_id = || {
-            let fields: BTreeMap<String, String> = redis::from_redis_value(details()).unwrap();
-            !fields["runid"].is_empty()
-        };
+        let knows_run_id = || !view_of_primary(sentinel)["runid"].is_empty();
         until("the sentinel knows the primary", knows_run_id).await;
     }
     assert!(!doctor(&url, "").0.contains("flag it as down"));
@@ -845,10 +841,7 @@ async fn sentinels_that_lack_the_primarys_password_are_found() {
 
     for sentinel in &sentinels {
         run(sentinel, "SENTINEL SET locks down-after-milliseconds 100");
-        until("the primary is flagged", || {
-            sentinel.info("master0").contains("down")
-        })
-        .await;
+        until("the primary is flagged", || flags_for_good(sentinel)).await;
     }
     let (told, _) = doctor(&url, "");
     assert!(told.contains("2 of 2 sentinels flag it as down"), "{told}");
@@ -858,6 +851,20 @@ async fn sentinels_that_lack_the_primarys_password_are_found() {
     let (told, _) = doctor(&url, "");
     assert!(told.contains("password as auth-pass"), "{told}");
     assert!(told.contains("SENTINEL SET NAME auth-pass"), "{told}");
+}
+
+/// What a sentinel knows about the primary.
+fn view_of_primary(sentinel: &Server) -> BTreeMap<String, String> {
+    let fields = sentinel.command(&["SENTINEL", "MASTER", "locks"]);
+    redis::from_redis_value(fields).unwrap()
+}
+
+/// Whether a sentinel flags the primary because a `PING` has gone without a `PONG` for over 100 ms.
+/// A closed connection sets the flag too, but only until the sentinel reconnects.
+fn flags_for_good(sentinel: &Server) -> bool {
+    let view = view_of_primary(sentinel);
+    let unanswered_ms: u64 = view["last-ping-sent"].parse().unwrap();
+    view["flags"].contains("s_down") && unanswered_ms > 100
 }
 
 /// `tests/versions/run` has a Valkey that tears pushes.
