@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::try_join_all;
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 use test_support::{
-    Server, TIMEOUT, all_vote, builder, client, connect, now, servers, until, until_in_queue,
+    Server, TIMEOUT, all_vote, builder, client, connect, now, servers, unhurried, until,
+    until_in_queue, urls,
 };
 use tokio::time::sleep;
 
@@ -93,9 +94,13 @@ async fn a_lease_is_renewed_three_times_per_ttl() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_leases_and_waiters_of_one_client_share_their_calls() {
-    let ttl = Duration::from_secs(3);
+    let ttl = Duration::from_secs(15);
     let servers = servers(3);
-    let redlock = client(&servers).await;
+    let builder = unhurried()
+        .nodes(urls(&servers))
+        .fifo_ephemeral_ttl(ttl)
+        .fifo_retry_delay(ttl / 15);
+    let redlock = connect(builder).await;
     let mut guards = Vec::new();
 
     let mut tickets = Vec::new();
@@ -118,8 +123,7 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
     for server in &servers {
         let (scripts, others) = sent(server);
         println!("{scripts} calls in one ttl");
-        // Unbatched, there would be 1800: a renewal each second, and a poll of each head every 200
-        // ms.
+        // Unbatched, there would be 1800: three renewals of each lease, and 15 polls of each waiter.
         assert!(scripts <= 180, "{scripts}");
         assert_eq!(others, [""; 0]);
     }

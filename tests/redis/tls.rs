@@ -12,7 +12,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use redlock_fifo::{BuildError, Builder};
 use rustix::process::Resource;
 use rustls::crypto::{CryptoProvider, ring};
-use test_support::{Server, TIMEOUT, connect, listening, now, patient, servers, until};
+use test_support::{Server, TIMEOUT, connect, listening, patient, servers, soon, unhurried, until};
 use tokio::{runtime::Runtime, time::timeout};
 
 use crate::isolation::{Shortage, rerun_alone};
@@ -144,35 +144,35 @@ async fn problem(builder: Builder) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_is_handed_on_by_push_over_tls() {
+    /// So long that no poll and no expiry can hand the lock on before the test gives up.
+    const LONG: Duration = Duration::from_secs(1800);
+
     let authority = Authority::new("ours");
     let identity = authority.sign(&["localhost", "127.0.0.1"]);
     let nodes = [0; 3].map(|_| Encrypted::start(&identity, &authority, false));
 
     // By name and by address.
     for host in ["localhost", "127.0.0.1"] {
+        // On a busy machine, the servers start too far apart to pass for a new deployment.
         let client = || {
             let urls = nodes.iter().map(|node| node.url(host));
-            patient()
+            unhurried()
                 .nodes(urls)
                 .tls_ca_pem(authority.pem.clone())
-                .fifo_retry_delay(Duration::from_secs(10))
+                .restart_grace(Duration::ZERO)
+                .fifo_ephemeral_ttl(LONG)
+                .fifo_retry_delay(LONG / 10)
         };
 
         let holding = connect(client()).await;
         let waiting = connect(client()).await;
-        let guard = holding.lock("r", TTL).await.expect("free");
-        let mut ticket = waiting.lock("r", TTL).enqueue().await.expect("enqueued");
-        let waiter = tokio::spawn(async move { (ticket.acquire().await, now()) });
-        let released = now();
+        let both_listen = || nodes.iter().all(|node| listening(&node.server) == 2);
+        until("both clients listen on all servers", both_listen).await;
 
+        let guard = holding.lock("r", LONG).await.expect("free");
+        let mut ticket = waiting.lock("r", LONG).enqueue().await.expect("enqueued");
         guard.release().await.expect("held");
-        let (next, at) = timeout(TIMEOUT, waiter)
-            .await
-            .expect("served")
-            .expect("no panic");
-        let handoff = at - released;
-        println!("{host}: {handoff:?}");
-        assert!(handoff < Duration::from_secs(5), "{host}: {handoff:?}");
+        let next = soon("the handoff", ticket.acquire()).await;
 
         next.expect("served").release().await.expect("held");
         holding.shutdown(TIMEOUT).await.expect("nothing is held");

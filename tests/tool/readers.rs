@@ -49,8 +49,10 @@ async fn reader(servers: &[Server], name: &str) -> (LockGuard, String) {
 
 /// Runs a command that prints its token, and ends when its input is closed.
 fn run(servers: &[Server], options: &[&str]) -> Child {
+    // With a grace, new servers vote only once all have replied, so one slow server would make the
+    // notice name the servers instead of the holders.
     let args = [
-        &["run", NAME],
+        &["run", NAME, "--restart-grace", "0"],
         options,
         &["--", "sh", "-c", "echo $FENCING_TOKEN; cat"],
     ]
