@@ -5,7 +5,7 @@ mod job;
 mod single_child;
 mod terminal;
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use rustix::process::Signal;
 
@@ -360,6 +360,22 @@ fn a_stopped_command_still_gets_term() {
         send(job.pid(), Signal::TERM);
         job.ends(3, &[]);
     }
+}
+
+/// The `cat` of uutils echoes only whole lines if a sandbox refuses splice(2).
+#[test]
+fn term_reaches_the_command_if_cat_buffers_lines() {
+    let servers = servers(1);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tool/run/line_buffered");
+    let line = format!(
+        r#"PATH="{}:$PATH" exec redlock-fifo run r --node-timeout 10s -c "$SCRIPT""#,
+        folder.display()
+    );
+    let job = Job::shell(&servers, &line, "echo $PPID; exec sleep 100");
+    job.holder();
+
+    send(job.pid(), Signal::TERM);
+    job.ends(128 + 15, &[]);
 }
 
 #[test]

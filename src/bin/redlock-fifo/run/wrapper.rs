@@ -293,7 +293,9 @@ fn echoes(cat: &mut Child) -> bool {
     let Some((input, output)) = cat.stdin.as_mut().zip(cat.stdout.as_mut()) else {
         return true;
     };
-    input.write_all(b"?").is_ok() && output.read_exact(&mut [0]).is_ok()
+
+    // Some versions of `cat` echo nothing until a line is complete.
+    input.write_all(b"\n").is_ok() && output.read_exact(&mut [0]).is_ok()
 }
 
 #[cfg(all(test, target_os = "linux"))]
