@@ -3,7 +3,8 @@
 use std::{
     fs::File,
     io::{BufRead, BufReader, Write},
-    process::{Command, Stdio},
+    os::fd::OwnedFd,
+    process::{Child, Command, Stdio},
     sync::mpsc,
     thread,
     time::Duration,
@@ -565,46 +566,114 @@ async fn revoke_reports_no_success_from_a_minority() {
     fails(&["--now", "--node-timeout", "500ms"]);
 }
 
+/// A pseudo-terminal on which `top` runs.
+struct Terminal {
+    keyboard: File,
+    device: OwnedFd,
+    lines: mpsc::Receiver<String>,
+}
+
+impl Terminal {
+    fn open() -> Self {
+        let keyboard = File::from(pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
+        pty::grantpt(&keyboard)
+            .and_then(|()| pty::unlockpt(&keyboard))
+            .expect("a terminal");
+        let path = pty::ptsname(&keyboard, []).expect("a name");
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let device = open(path, flags, Mode::empty()).expect("a terminal");
+
+        let screen = keyboard.try_clone().expect("a copy");
+        let (sender, lines) = mpsc::channel();
+        let mut printed = BufReader::new(screen).lines().map_while(Result::ok);
+        thread::spawn(move || printed.try_for_each(|line| sender.send(line)));
+        Self {
+            keyboard,
+            device,
+            lines,
+        }
+    }
+
+    fn start(&self, servers: &[Server], args: &[&str]) -> Child {
+        let device = || self.device.try_clone().expect("a copy");
+        let mut top = command(servers, args);
+        top.stdin(device()).stdout(device());
+        top.spawn().expect("it runs")
+    }
+
+    fn line(&self) -> String {
+        self.lines.recv_timeout(TIMEOUT).expect("a line")
+    }
+
+    fn press_q(&self) {
+        (&self.keyboard).write_all(b"q").expect("a key");
+    }
+
+    fn modes(&self) -> LocalModes {
+        // macOS itself sets `PENDIN` when a terminal returns to reading whole lines.
+        tcgetattr(&self.device).expect("settings").local_modes - LocalModes::PENDIN
+    }
+}
+
 #[test]
 fn top_ends_on_q_or_a_signal_and_restores_the_terminal() {
     let servers = servers(1);
     for signal in [None, Some(Signal::TERM)] {
-        let mut user = File::from(pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
-        pty::grantpt(&user)
-            .and_then(|()| pty::unlockpt(&user))
-            .expect("a terminal");
-        let path = pty::ptsname(&user, []).expect("a name");
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let terminal = open(path, flags, Mode::empty()).expect("a terminal");
-        // macOS itself sets `PENDIN` when a terminal returns to reading whole lines.
-        let modes = || tcgetattr(&terminal).expect("settings").local_modes - LocalModes::PENDIN;
-        let before = modes();
-        let end = || terminal.try_clone().expect("a copy");
-        let top = command(&servers, &["top"])
-            .stdin(end())
-            .stdout(end())
-            .spawn()
-            .expect("it runs");
+        let terminal = Terminal::open();
+        let before = terminal.modes();
+        let top = terminal.start(&servers, &["top"]);
 
-        let screen = user.try_clone().expect("a copy");
-        let (sender, lines) = mpsc::channel();
-        let mut printed = BufReader::new(screen).lines().map_while(Result::ok);
-        thread::spawn(move || printed.try_for_each(|line| sender.send(line)));
-        let line = || lines.recv_timeout(TIMEOUT).expect("a queue");
-        assert!(line().contains("no locks"));
-        assert_eq!(line(), "(q quits)");
-        assert_eq!(before - modes(), LocalModes::ICANON | LocalModes::ECHO);
+        assert!(terminal.line().contains("no locks"));
+        assert!(terminal.line().ends_with("q quits)"));
+        assert_eq!(
+            before - terminal.modes(),
+            LocalModes::ICANON | LocalModes::ECHO
+        );
 
         match signal {
             Some(signal) => kill_process(Pid::from_child(&top), signal).expect("it lives"),
-            None => user.write_all(b"q").expect("a key"),
+            None => terminal.press_q(),
         }
         assert_eq!(
             outcome(top).2,
             Some(signal.map_or(0, |signal| 128 + signal.as_raw()))
         );
-        assert_eq!(modes(), before);
+        assert_eq!(terminal.modes(), before);
     }
+}
+
+#[tokio::test]
+async fn top_pauses_after_a_slow_scan_and_says_for_how_long() {
+    const SLOW_SCAN: Duration = Duration::from_millis(300);
+
+    let server = Server::start();
+    let proxy = Proxy::delaying(&server, "EVALSHA", SLOW_SCAN);
+    let scans = || server.commandstats().get("scan").copied().unwrap_or(0);
+    let terminal = Terminal::open();
+    let mut before_first_scan = now();
+    let top = terminal.start(&[], &["top", "--nodes", &proxy.url()]);
+
+    until("the first scan", || {
+        let asked_at = now();
+        let has_scanned = scans() > 0;
+        if !has_scanned {
+            before_first_scan = asked_at;
+        }
+        has_scanned
+    })
+    .await;
+
+    assert!(terminal.line().contains("no locks"));
+    let footer = terminal.line();
+    let seconds = footer.split(' ').find_map(|word| word.parse().ok());
+    let pause = Duration::from_secs(seconds.expect(&footer));
+    assert!(pause >= 10 * SLOW_SCAN, "{footer}");
+
+    until("the second scan", || scans() > 1).await;
+    assert!(now() - before_first_scan >= pause);
+
+    terminal.press_q();
+    assert_eq!(outcome(top).2, Some(0));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::{
     future::pending,
     io::{IsTerminal, Read, stdin, stdout},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use redlock_fifo::{Error, admin::Admin};
@@ -27,7 +27,11 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 const BOLD: &str = "\x1b[1m";
 const PLAIN: &str = "\x1b[0m";
 
-const REFRESH_EVERY: Duration = Duration::from_secs(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The pause after a scan of all keys is this many times as long as the scan, to spare the server.
+const PAUSE_PER_SCAN: u32 = 10;
+const LONGEST_PAUSE_SECS: u64 = 30;
 
 /// The rows that the view leaves free for the line "(q quits)" and for the cursor below it.
 const FOOTER_ROWS: usize = 2;
@@ -48,7 +52,7 @@ pub(crate) async fn top(admin: &Admin, names: Vec<String>, once: bool) -> Result
     }
 }
 
-/// Redraws the screen every second. This returns only if printing fails.
+/// Fetches and shows the view again and again. This returns only if printing fails.
 async fn keep_refreshing(
     admin: &Admin,
     names: &[String],
@@ -56,13 +60,14 @@ async fn keep_refreshing(
 ) -> Result<u8, Failure> {
     loop {
         let view = View::fetch(admin, names).await;
-        let screen = view.screen(terminal_height());
 
-        // A shell resets the terminal when it stops or continues a job, so set it up each time.
-        terminal.use_single_keys();
-        print(&screen)?;
-
-        sleep(REFRESH_EVERY).await;
+        // A shell resets the terminal when it stops or continues a job, so set it up and redraw it
+        // every second, even during a long pause.
+        for _ in 0..view.pause_secs() {
+            terminal.use_single_keys();
+            print(&view.screen(terminal_height()))?;
+            sleep(SECOND).await;
+        }
     }
 }
 
@@ -104,6 +109,8 @@ async fn wait_for_signal() -> Result<u8, Failure> {
 struct View {
     text: String,
     has_error: bool,
+    /// How long the scan of all keys took; zero if there was none.
+    scan_time: Duration,
 }
 
 impl View {
@@ -111,7 +118,9 @@ impl View {
     async fn fetch(admin: &Admin, names: &[String]) -> Self {
         let mut view = Self::default();
         if names.is_empty() {
+            let started = Instant::now();
             view.add(describe_all(admin).await);
+            view.scan_time = started.elapsed();
         }
 
         for name in names {
@@ -131,6 +140,18 @@ impl View {
         }
     }
 
+    /// How many seconds to wait before fetching the next view.
+    fn pause_secs(&self) -> u64 {
+        // A failure may have taken long only because it timed out.
+        if self.has_error {
+            return 1;
+        }
+
+        let pause = self.scan_time * PAUSE_PER_SCAN;
+        let whole_secs = pause.as_secs_f64().ceil() as u64;
+        whole_secs.clamp(1, LONGEST_PAUSE_SECS)
+    }
+
     /// The output that replaces the screen with as much of the view as fits into `height` rows.
     fn screen(&self, height: usize) -> String {
         let mut screen = CLEAR.to_owned();
@@ -142,7 +163,11 @@ impl View {
                 screen += &format!("{BOLD}{line}{PLAIN}\n");
             }
         }
-        screen + "(q quits)\n"
+
+        match self.pause_secs() {
+            1 => screen + "(q quits)\n",
+            pause => screen + &format!("(pauses for {pause} s between scans; q quits)\n"),
+        }
     }
 }
 
@@ -201,4 +226,27 @@ fn terminal_height() -> usize {
         return size.ws_row.into();
     }
     24
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_scan_that_has_succeeded_lengthens_the_pause() {
+        let pause_after = |scan_ms, has_error| {
+            let view = View {
+                text: String::new(),
+                has_error,
+                scan_time: Duration::from_millis(scan_ms),
+            };
+            view.pause_secs()
+        };
+
+        assert_eq!(pause_after(0, false), 1);
+        assert_eq!(pause_after(100, false), 1);
+        assert_eq!(pause_after(1250, false), 13);
+        assert_eq!(pause_after(60_000, false), 30);
+        assert_eq!(pause_after(60_000, true), 1);
+    }
 }
