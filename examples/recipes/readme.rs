@@ -1,9 +1,10 @@
 //! The handler that the README shows.
 
 use std::{
+    collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -23,6 +24,7 @@ struct App {
     redlock: FifoRedlock,
     waiting_room: Arc<Semaphore>,
     stopping: CancellationToken,
+    billing: Billing,
 }
 
 async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
@@ -45,14 +47,19 @@ async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
     };
 
     // Without this task, a caller that hangs up would release the lock in mid-payment.
-    let payment = tokio::spawn(settle(id, guard));
+    let payment = tokio::spawn(settle(app.billing, id, guard));
     payment.await.expect("the payment has panicked")
 }
 
-async fn settle(id: u64, guard: LockGuard) -> StatusCode {
+async fn settle(billing: Billing, id: u64, guard: LockGuard) -> StatusCode {
     let work = |_lease| async move {
+        let invoice = billing.load_invoice(id).await;
+        let invoice = invoice.inspect_err(|error| eprintln!("invoice {id}: {error:?}"))?;
+        if invoice.is_paid {
+            return Ok(());
+        }
         eprintln!("invoice {id}: charging"); // After a crash, this line is the only trace.
-        let outcome = charge(id).await;
+        let outcome = billing.charge_and_record(id, invoice.idempotency_key).await;
         eprintln!("invoice {id}: {outcome:?}"); // A stopping process may exit before `run` returns.
         outcome
     };
@@ -65,52 +72,107 @@ async fn settle(id: u64, guard: LockGuard) -> StatusCode {
     }
 }
 
-/// A payment waits for the bank, and is counted then.
-static BANK: Mutex<()> = Mutex::const_new(());
-static PAID: AtomicU32 = AtomicU32::new(0);
+/// Stands in for your database and your payment provider.
+#[derive(Clone, Default)]
+struct Billing {
+    invoices: Arc<Mutex<HashMap<u64, Invoice>>>,
+    provider: Arc<Mutex<Provider>>,
+}
 
-const DECLINED_INVOICE: u64 = 13;
-const UNANSWERED_INVOICE: u64 = 14;
+#[derive(Clone, Copy)]
+struct Invoice {
+    is_paid: bool,
+    /// Stands in for a random UUID, which is created with the invoice.
+    idempotency_key: u64,
+}
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 enum ChargeError {
     Declined,
     Unknown,
 }
 
-async fn charge(invoice: u64) -> Result<(), ChargeError> {
-    let _bank = BANK.lock().await;
-    if invoice == DECLINED_INVOICE {
-        return Err(ChargeError::Declined);
+impl Billing {
+    async fn load_invoice(&self, id: u64) -> Result<Invoice, ChargeError> {
+        let new_invoice = Invoice {
+            is_paid: false,
+            idempotency_key: new_key(),
+        };
+        Ok(*self.invoices.lock().await.entry(id).or_insert(new_invoice))
     }
-    if invoice == UNANSWERED_INVOICE {
-        return Err(ChargeError::Unknown);
+
+    async fn charge_and_record(&self, id: u64, key: u64) -> Result<(), ChargeError> {
+        let outcome = self.provider.lock().await.charge(key);
+
+        let mut invoices = self.invoices.lock().await;
+        let invoice = invoices.get_mut(&id).ok_or(ChargeError::Unknown)?;
+        match outcome {
+            Ok(()) => invoice.is_paid = true,
+            // The provider would repeat the decline for another card. Compare the key, because this
+            // write may arrive late, when a later key has already paid.
+            Err(ChargeError::Declined) if invoice.idempotency_key == key => {
+                invoice.idempotency_key = new_key();
+            }
+            Err(_) => {}
+        }
+        outcome
     }
-    PAID.fetch_add(1, Ordering::Relaxed);
-    Ok(())
 }
 
-/// Each outcome of the handler gets its status.
+fn new_key() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// Charges once for each idempotency key, and then repeats the outcome.
+#[derive(Default)]
+struct Provider {
+    outcomes: HashMap<u64, Result<(), ChargeError>>,
+    payments: u32,
+    declines_cards: bool,
+    loses_replies: bool,
+}
+
+impl Provider {
+    fn charge(&mut self, key: u64) -> Result<(), ChargeError> {
+        let outcome = *self.outcomes.entry(key).or_insert_with(|| {
+            if self.declines_cards {
+                return Err(ChargeError::Declined);
+            }
+            self.payments += 1;
+            Ok(())
+        });
+
+        if self.loses_replies {
+            return Err(ChargeError::Unknown);
+        }
+        outcome
+    }
+}
+
+/// Each outcome of the handler gets its status, and each invoice is paid once.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
     let waiting_room = Arc::new(Semaphore::new(2));
     let stopping = CancellationToken::new();
+    let billing = Billing::default();
+    let provider = &billing.provider;
     let call = |redlock: &FifoRedlock, invoice| {
         let app = App {
             redlock: redlock.clone(),
             waiting_room: waiting_room.clone(),
             stopping: stopping.clone(),
+            billing: billing.clone(),
         };
         tokio::spawn(pay(State(app), Path(invoice)))
     };
 
-    assert_eq!(
-        call(redlock, DECLINED_INVOICE).await?,
-        StatusCode::PAYMENT_REQUIRED
-    );
-    assert_eq!(
-        call(redlock, UNANSWERED_INVOICE).await?,
-        StatusCode::INTERNAL_SERVER_ERROR
-    );
+    // The card is declined, and then the provider's reply is lost too.
+    provider.lock().await.declines_cards = true;
+    assert_eq!(call(redlock, 13).await?, StatusCode::PAYMENT_REQUIRED);
+    provider.lock().await.loses_replies = true;
+    assert_eq!(call(redlock, 13).await?, StatusCode::INTERNAL_SERVER_ERROR);
+    *provider.lock().await = Provider::default();
+
     assert_eq!(
         call(&shut_down_client().await?, 1).await?,
         StatusCode::SERVICE_UNAVAILABLE
@@ -121,19 +183,19 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
     assert_eq!(call(redlock, 1).await?, StatusCode::SERVICE_UNAVAILABLE);
     drop(crowd);
 
-    // The first caller hangs up during its payment, which goes through all the same.
-    let slow_bank = BANK.lock().await;
+    // A caller hangs up during its payment, and retries.
+    let slow_provider = provider.lock().await;
     let first = call(redlock, 1);
     until_waiting(redlock, "invoice:1", 0).await?;
-    let second = call(redlock, 1);
+    let retry = call(redlock, 1);
     until_waiting(redlock, "invoice:1", 1).await?;
     first.abort();
-    drop(slow_bank);
-    assert_eq!(second.await?, StatusCode::OK);
-    assert_eq!(PAID.load(Ordering::Relaxed), 2);
+    drop(slow_provider);
+    assert_eq!(retry.await?, StatusCode::OK);
+    assert_eq!(provider.lock().await.payments, 1);
 
     // The service stops while one caller waits, and then the other loses its lock.
-    let _slow_bank = BANK.lock().await;
+    let _slow_provider = provider.lock().await;
     let working = call(redlock, 2);
     until_waiting(redlock, "invoice:2", 0).await?;
     let waiting = call(redlock, 2);
@@ -143,7 +205,7 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
     revoke(redlock, "invoice:2").await?;
     assert_eq!(working.await?, StatusCode::INTERNAL_SERVER_ERROR);
 
-    println!("only the payments that went through got the status 200");
+    println!("only the payments that went through got the status 200, and a retry paid nothing");
     Ok(())
 }
 
@@ -153,17 +215,96 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_payment_that_hangs_loses_its_lock() {
-        let app = App {
+    const PATIENCE: Duration = Duration::from_secs(1);
+
+    fn start() -> App {
+        App {
             redlock: FifoRedlock::in_memory(1),
             waiting_room: Arc::new(Semaphore::new(1)),
             stopping: CancellationToken::new(),
-        };
-        let _hung_bank = BANK.lock().await;
+            billing: Billing::default(),
+        }
+    }
 
-        let status = timeout(Duration::from_secs(600), pay(State(app), Path(1))).await;
+    async fn call(app: &App) -> StatusCode {
+        pay(State(app.clone()), Path(1)).await
+    }
+
+    async fn payments(app: &App) -> u32 {
+        app.billing.provider.lock().await.payments
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_payment_that_hangs_loses_its_lock() {
+        let app = start();
+        let _hung_provider = app.billing.provider.lock().await;
+
+        let status = timeout(Duration::from_secs(600), call(&app)).await;
 
         assert_eq!(status, Ok(StatusCode::INTERNAL_SERVER_ERROR));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_payment_outlives_a_caller_that_hangs_up() {
+        let app = start();
+        let slow_provider = app.billing.provider.lock().await;
+
+        assert!(timeout(PATIENCE, call(&app)).await.is_err());
+        drop(slow_provider);
+
+        app.redlock.shutdown(Duration::from_secs(25)).await.unwrap();
+        assert_eq!(payments(&app).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_pays_nothing_even_if_the_provider_has_forgotten_the_key() {
+        let app = start();
+        assert_eq!(call(&app).await, StatusCode::OK);
+        app.billing.provider.lock().await.outcomes.clear();
+
+        assert_eq!(call(&app).await, StatusCode::OK);
+
+        assert_eq!(payments(&app).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_pays_nothing_after_a_lost_reply() {
+        let app = start();
+        app.billing.provider.lock().await.loses_replies = true;
+        assert_eq!(call(&app).await, StatusCode::INTERNAL_SERVER_ERROR);
+        app.billing.provider.lock().await.loses_replies = false;
+
+        assert_eq!(call(&app).await, StatusCode::OK);
+
+        assert_eq!(payments(&app).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_pays_nothing_if_the_lease_was_lost_between_a_payment_and_its_record() {
+        let app = start();
+        let slow_provider = app.billing.provider.lock().await;
+        let mut first = Box::pin(call(&app));
+        assert!(timeout(PATIENCE, &mut first).await.is_err());
+
+        let hung_database = app.billing.invoices.lock().await;
+        drop(slow_provider);
+        assert_eq!(first.await, StatusCode::INTERNAL_SERVER_ERROR);
+        assert_eq!(payments(&app).await, 1);
+        drop(hung_database);
+
+        assert_eq!(call(&app).await, StatusCode::OK);
+        assert_eq!(payments(&app).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_card_can_pay_after_a_decline() {
+        let app = start();
+        app.billing.provider.lock().await.declines_cards = true;
+        assert_eq!(call(&app).await, StatusCode::PAYMENT_REQUIRED);
+        app.billing.provider.lock().await.declines_cards = false;
+
+        assert_eq!(call(&app).await, StatusCode::OK);
+
+        assert_eq!(payments(&app).await, 1);
     }
 }

@@ -31,6 +31,8 @@ pub fn router(app: App) -> Router {
 }
 
 /// Charges the account's card, credits the account, and replies with the new balance.
+///
+/// A top-up has no id, so a caller that retries after a timeout or an unknown outcome may pay twice.
 async fn top_up(
     State(app): State<App>,
     Path((account, cents)): Path<(u32, u32)>,
