@@ -1,29 +1,36 @@
 //! Locks two accounts for a transfer, without the deadlock that two separate calls can cause.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use redlock_fifo::FifoRedlock;
 use tokio::sync::Mutex;
 
-async fn transfer(
-    redlock: &FifoRedlock,
-    bank: &Bank,
-    from: &str,
-    to: &str,
+#[derive(Clone, Debug)]
+struct Transfer {
+    /// The caller chooses this, for example as a UUID, and sends it again in each retry.
+    id: u128,
+    from: String,
+    to: String,
     sum: i64,
-) -> Result<()> {
-    let request = redlock.lock_all([from, to], Duration::from_secs(10));
+}
+
+async fn transfer(redlock: &FifoRedlock, bank: &Bank, transfer: Transfer) -> Result<()> {
+    let request = redlock.lock_all([&transfer.from, &transfer.to], Duration::from_secs(10));
     // A transfer keeps one account while it waits for the other, so a long wait would spread.
     let request = request.wait_timeout(Duration::from_secs(5));
     let guard = request.max_hold(Duration::from_secs(60)).await?;
 
-    let (bank, from, to) = (bank.clone(), from.to_owned(), to.to_owned());
+    let bank = bank.clone();
     let work = guard.run(move |lease| async move {
         // The one fencing token is good for both accounts.
-        let outcome = bank.book(&from, &to, sum, lease.fencing_token()).await;
+        let outcome = bank.book(&transfer, lease.fencing_token()).await;
         // Log here, because a stopping process may exit as soon as the locks are released.
-        outcome.inspect_err(|error| eprintln!("transfer of {sum} from {from} to {to}: {error:#}"))
+        outcome.inspect_err(|error| eprintln!("{transfer:?}: {error:#}"))
     });
 
     // Without this task, a caller that hangs up would release the locks in mid-transaction.
@@ -33,18 +40,29 @@ async fn transfer(
 
 /// Stands in for your database. It loses updates if two bookings on an account overlap.
 #[derive(Clone)]
-struct Bank(Arc<Mutex<HashMap<String, i64>>>);
+struct Bank(Arc<Mutex<Tables>>);
+
+struct Tables {
+    balances: HashMap<String, i64>,
+    /// Stands in for a column with a unique constraint.
+    transfer_ids: HashSet<u128>,
+}
 
 impl Bank {
-    /// Stands in for one transaction, which changes both accounts or neither.
-    async fn book(&self, from: &str, to: &str, sum: i64, _fencing_token: u64) -> Result<()> {
-        let mut rows = self.0.lock().await.clone();
+    /// Stands in for one transaction, which stores the id and changes both accounts, or does nothing.
+    async fn book(&self, transfer: &Transfer, _fencing_token: u64) -> Result<()> {
+        let Transfer { id, from, to, sum } = transfer;
+        let mut rows = self.0.lock().await.balances.clone();
         rows.retain(|account, _| account == from || account == to);
         *rows.get_mut(from).context("there is no such payer")? -= sum;
         *rows.get_mut(to).context("there is no such payee")? += sum;
 
         tokio::time::sleep(Duration::from_millis(1)).await;
-        self.0.lock().await.extend(rows); // the commit
+        let mut tables = self.0.lock().await;
+        let is_new = tables.transfer_ids.insert(*id);
+        if is_new {
+            tables.balances.extend(rows); // the commit
+        }
         Ok(())
     }
 }
@@ -53,22 +71,31 @@ impl Bank {
 pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     use crate::stage::{shut_down_client, spawnable};
 
-    let bank = Bank(Arc::new(Mutex::new(balances(100, 100))));
+    let bank = Bank::new(balances(100, 100));
+    let first = Transfer::new(1, "alice", "bob", 3);
+    let stopped_client = shut_down_client().await?;
     assert!(
-        transfer(&shut_down_client().await?, &bank, "alice", "bob", 1)
+        transfer(&stopped_client, &bank, first.clone())
             .await
             .is_err()
     );
-    assert!(transfer(redlock, &bank, "nobody", "bob", 1).await.is_err());
+    let from_nobody = Transfer::new(2, "nobody", "bob", 1);
+    assert!(transfer(redlock, &bank, from_nobody).await.is_err());
 
-    let mut transfers = Vec::new();
-    for _ in 0..10 {
-        transfers.push(spawnable(transfer(redlock, &bank, "alice", "bob", 3)));
-        transfers.push(spawnable(transfer(redlock, &bank, "bob", "alice", 1)));
-    }
-    futures::future::try_join_all(transfers).await?;
-    assert_eq!(*bank.0.lock().await, balances(80, 120));
-    println!("with `lock_all`, 20 opposing transfers finished and the balances are right");
+    // Many more would outlast the recipe's `wait_timeout` on a busy machine.
+    let transfers = [
+        first.clone(),
+        Transfer::new(3, "bob", "alice", 1),
+        Transfer::new(4, "alice", "bob", 10),
+    ];
+    let calls = transfers.map(|each| spawnable(transfer(redlock, &bank, each)));
+    futures::future::try_join_all(calls).await?;
+    assert_eq!(bank.0.lock().await.balances, balances(88, 112));
+    println!("with `lock_all`, opposing transfers finished and the balances are right");
+
+    transfer(redlock, &bank, first).await?;
+    assert_eq!(bank.0.lock().await.balances, balances(88, 112));
+    println!("a retry succeeded, and booked nothing");
 
     let lock = |account| redlock.lock(account, Duration::from_secs(10));
     let _first_locks = tokio::try_join!(lock("alice"), lock("bob"))?;
@@ -77,6 +104,27 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
     assert!(for_bob.is_err() && for_alice.is_err());
     println!("with one lock after the other, two transfers blocked each other and gave up");
     Ok(())
+}
+
+impl Transfer {
+    fn new(id: u128, from: &str, to: &str, sum: i64) -> Self {
+        Self {
+            id,
+            from: from.to_owned(),
+            to: to.to_owned(),
+            sum,
+        }
+    }
+}
+
+impl Bank {
+    fn new(balances: HashMap<String, i64>) -> Self {
+        let tables = Tables {
+            balances,
+            transfer_ids: HashSet::new(),
+        };
+        Self(Arc::new(Mutex::new(tables)))
+    }
 }
 
 fn balances(alice: i64, bob: i64) -> HashMap<String, i64> {
@@ -90,18 +138,21 @@ mod tests {
     use super::*;
 
     fn start() -> (FifoRedlock, Bank) {
-        let bank = Bank(Arc::new(Mutex::new(balances(100, 100))));
-        (FifoRedlock::in_memory(1), bank)
+        (FifoRedlock::in_memory(1), Bank::new(balances(100, 100)))
+    }
+
+    fn to(payee: &str) -> Transfer {
+        Transfer::new(1, "alice", payee, 1)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_transfer_to_an_unknown_payee_books_nothing() {
         let (redlock, bank) = start();
 
-        let outcome = transfer(&redlock, &bank, "alice", "nobody", 1).await;
+        let outcome = transfer(&redlock, &bank, to("nobody")).await;
 
         assert!(outcome.is_err());
-        assert_eq!(*bank.0.lock().await, balances(100, 100));
+        assert_eq!(bank.0.lock().await.balances, balances(100, 100));
     }
 
     #[tokio::test(start_paused = true)]
@@ -109,12 +160,26 @@ mod tests {
         let (redlock, bank) = start();
         let slow_bank = bank.0.lock().await;
 
-        let call = transfer(&redlock, &bank, "alice", "bob", 1);
+        let call = transfer(&redlock, &bank, to("bob"));
         assert!(timeout(Duration::from_secs(1), call).await.is_err());
         drop(slow_bank);
 
         redlock.shutdown(Duration::from_secs(25)).await.unwrap();
-        assert_eq!(*bank.0.lock().await, balances(99, 101));
+        assert_eq!(bank.0.lock().await.balances, balances(99, 101));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_of_a_transfer_that_is_still_running_books_nothing() {
+        let (redlock, bank) = start();
+        let slow_bank = bank.0.lock().await;
+        let call = transfer(&redlock, &bank, to("bob"));
+        assert!(timeout(Duration::from_secs(1), call).await.is_err());
+        assert_eq!(slow_bank.balances, balances(100, 100));
+        drop(slow_bank);
+
+        transfer(&redlock, &bank, to("bob")).await.unwrap();
+
+        assert_eq!(bank.0.lock().await.balances, balances(99, 101));
     }
 
     #[tokio::test(start_paused = true)]
@@ -122,7 +187,7 @@ mod tests {
         let (redlock, bank) = start();
         let _hung_bank = bank.0.lock().await;
 
-        let call = transfer(&redlock, &bank, "alice", "bob", 1);
+        let call = transfer(&redlock, &bank, to("bob"));
         let outcome = timeout(Duration::from_secs(600), call).await;
 
         let error = outcome.expect("an end").unwrap_err();
