@@ -79,6 +79,10 @@ impl CallSpan {
                 tokio::task::coop::consume_budget().await;
             }
         }
+
+        // Closing the span may panic. During the return, that would leak the guard in `outcome`,
+        // and its lease would be renewed for ever (rust-lang/rust#47949).
+        drop(self);
         outcome
     }
 

@@ -18,7 +18,7 @@ use test_support::{
     recorder::{Ledger, Recorded},
     told,
 };
-use tracing::Event;
+use tracing::{Event, span};
 use tracing_subscriber::{Layer, Registry, layer::Context};
 
 use crate::{
@@ -116,5 +116,25 @@ async fn a_holder_that_panics_beside_a_failing_subscriber_releases_its_lock() {
     assert!(holder.await.is_err());
 
     drop(redlock.try_lock("r", TTL).await.unwrap());
+    redlock.shutdown(TIMEOUT).await.unwrap();
+}
+
+/// A subscriber that panics when a span closes, as `FmtSpan::CLOSE` does on a full disk.
+struct FailsAtClose;
+
+impl Layer<Registry> for FailsAtClose {
+    fn on_close(&self, _: span::Id, _: Context<'_, Registry>) {
+        resume_unwind(Box::new("the disk is full"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_at_the_end_of_a_calls_span_leaves_no_lease_behind() {
+    let _subscribed = set_default(FailsAtClose);
+    let redlock = FifoRedlock::in_memory(1);
+
+    let caller = tokio::spawn(redlock.lock("r", TTL));
+    assert!(caller.await.is_err());
+
     redlock.shutdown(TIMEOUT).await.unwrap();
 }
