@@ -653,6 +653,7 @@ async fn top_pauses_after_a_slow_scan_and_says_for_how_long() {
     let mut before_first_scan = now();
     let top = terminal.start(&[], &["top", "--nodes", &proxy.url()]);
 
+    // Time the pause from the last moment before the first scan, so that a slow start is no pause.
     until("the first scan", || {
         let asked_at = now();
         let has_scanned = scans() > 0;

@@ -190,7 +190,7 @@ pub(crate) enum Action {
     /// Refreshes every second until you press q. Prints once if the output is not a terminal.
     ///
     /// Without a NAME, each refresh scans all keys. To spare the server, `top` then pauses for ten
-    /// times as long as the scan took, between 1 s and 30 s.
+    /// times as long as the scan took. The pause is at least 1 s and at most 30 s.
     Top {
         /// The locks to watch (default: all that have a holder or waiters)
         #[arg(value_name = "NAME")]

@@ -27,13 +27,13 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 const BOLD: &str = "\x1b[1m";
 const PLAIN: &str = "\x1b[0m";
 
-const SECOND: Duration = Duration::from_secs(1);
+const REDRAW_EVERY: Duration = Duration::from_secs(1);
 
 /// The pause after a scan of all keys is this many times as long as the scan, to spare the server.
-const PAUSE_PER_SCAN: u32 = 10;
+const PAUSE_FACTOR: u32 = 10;
 const LONGEST_PAUSE_SECS: u64 = 30;
 
-/// The rows that the view leaves free for the line "(q quits)" and for the cursor below it.
+/// The rows that the view leaves free for the footer and for the cursor below it.
 const FOOTER_ROWS: usize = 2;
 
 /// Shows the locks `names`, or all if there are none, until the user quits. Returns the exit code.
@@ -60,13 +60,14 @@ async fn keep_refreshing(
 ) -> Result<u8, Failure> {
     loop {
         let view = View::fetch(admin, names).await;
+        let refresh_at = Instant::now() + Duration::from_secs(view.pause_secs());
 
         // A shell resets the terminal when it stops or continues a job, so set it up and redraw it
         // every second, even during a long pause.
-        for _ in 0..view.pause_secs() {
+        while Instant::now() < refresh_at {
             terminal.use_single_keys();
             print(&view.screen(terminal_height()))?;
-            sleep(SECOND).await;
+            sleep(REDRAW_EVERY).await;
         }
     }
 }
@@ -147,7 +148,7 @@ impl View {
             return 1;
         }
 
-        let pause = self.scan_time * PAUSE_PER_SCAN;
+        let pause = self.scan_time * PAUSE_FACTOR;
         let whole_secs = pause.as_secs_f64().ceil() as u64;
         whole_secs.clamp(1, LONGEST_PAUSE_SECS)
     }
@@ -166,7 +167,7 @@ impl View {
 
         match self.pause_secs() {
             1 => screen + "(q quits)\n",
-            pause => screen + &format!("(pauses for {pause} s between scans; q quits)\n"),
+            pause => screen + &format!("(refreshes every {pause} s; q quits)\n"),
         }
     }
 }
