@@ -1,16 +1,16 @@
 //! Locks two accounts for a transfer, without the deadlock that two separate calls can cause.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{HashMap, hash_map::Entry},
     sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use redlock_fifo::FifoRedlock;
 use tokio::sync::Mutex;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 struct Transfer {
     /// The caller chooses this, for example as a UUID, and sends it again in each retry.
     id: u128,
@@ -44,12 +44,12 @@ struct Bank(Arc<Mutex<Tables>>);
 
 struct Tables {
     balances: HashMap<String, i64>,
-    /// Stands in for a column with a unique constraint.
-    transfer_ids: HashSet<u128>,
+    /// Stands in for a table with a unique constraint on the id.
+    transfers: HashMap<u128, Transfer>,
 }
 
 impl Bank {
-    /// Stands in for one transaction, which stores the id and changes both accounts, or does nothing.
+    /// Stands in for one transaction, which stores the transfer and changes both accounts.
     async fn book(&self, transfer: &Transfer, _fencing_token: u64) -> Result<()> {
         let Transfer { id, from, to, sum } = transfer;
         let mut rows = self.0.lock().await.balances.clone();
@@ -59,9 +59,12 @@ impl Bank {
 
         tokio::time::sleep(Duration::from_millis(1)).await;
         let mut tables = self.0.lock().await;
-        let is_new = tables.transfer_ids.insert(*id);
-        if is_new {
-            tables.balances.extend(rows); // the commit
+        match tables.transfers.entry(*id) {
+            Entry::Occupied(row) => ensure!(row.get() == transfer, "another transfer has this id"),
+            Entry::Vacant(row) => {
+                row.insert(transfer.clone());
+                tables.balances.extend(rows); // the commit
+            }
         }
         Ok(())
     }
@@ -121,7 +124,7 @@ impl Bank {
     fn new(balances: HashMap<String, i64>) -> Self {
         let tables = Tables {
             balances,
-            transfer_ids: HashSet::new(),
+            transfers: HashMap::new(),
         };
         Self(Arc::new(Mutex::new(tables)))
     }
@@ -141,7 +144,7 @@ mod tests {
         (FifoRedlock::in_memory(1), Bank::new(balances(100, 100)))
     }
 
-    fn to(payee: &str) -> Transfer {
+    fn alice_pays(payee: &str) -> Transfer {
         Transfer::new(1, "alice", payee, 1)
     }
 
@@ -149,7 +152,7 @@ mod tests {
     async fn a_transfer_to_an_unknown_payee_books_nothing() {
         let (redlock, bank) = start();
 
-        let outcome = transfer(&redlock, &bank, to("nobody")).await;
+        let outcome = transfer(&redlock, &bank, alice_pays("nobody")).await;
 
         assert!(outcome.is_err());
         assert_eq!(bank.0.lock().await.balances, balances(100, 100));
@@ -160,7 +163,7 @@ mod tests {
         let (redlock, bank) = start();
         let slow_bank = bank.0.lock().await;
 
-        let call = transfer(&redlock, &bank, to("bob"));
+        let call = transfer(&redlock, &bank, alice_pays("bob"));
         assert!(timeout(Duration::from_secs(1), call).await.is_err());
         drop(slow_bank);
 
@@ -172,13 +175,28 @@ mod tests {
     async fn a_retry_of_a_transfer_that_is_still_running_books_nothing() {
         let (redlock, bank) = start();
         let slow_bank = bank.0.lock().await;
-        let call = transfer(&redlock, &bank, to("bob"));
+        let call = transfer(&redlock, &bank, alice_pays("bob"));
         assert!(timeout(Duration::from_secs(1), call).await.is_err());
-        assert_eq!(slow_bank.balances, balances(100, 100));
         drop(slow_bank);
 
-        transfer(&redlock, &bank, to("bob")).await.unwrap();
+        transfer(&redlock, &bank, alice_pays("bob")).await.unwrap();
 
+        assert_eq!(bank.0.lock().await.balances, balances(99, 101));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_transfer_with_the_same_id_fails() {
+        let (redlock, bank) = start();
+        let first = alice_pays("bob");
+        let larger = Transfer {
+            sum: 50,
+            ..first.clone()
+        };
+        transfer(&redlock, &bank, first).await.unwrap();
+
+        let outcome = transfer(&redlock, &bank, larger).await;
+
+        assert!(outcome.is_err());
         assert_eq!(bank.0.lock().await.balances, balances(99, 101));
     }
 
@@ -187,7 +205,7 @@ mod tests {
         let (redlock, bank) = start();
         let _hung_bank = bank.0.lock().await;
 
-        let call = transfer(&redlock, &bank, to("bob"));
+        let call = transfer(&redlock, &bank, alice_pays("bob"));
         let outcome = timeout(Duration::from_secs(600), call).await;
 
         let error = outcome.expect("an end").unwrap_err();
