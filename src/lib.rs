@@ -63,8 +63,8 @@
 //! - Requests are served in the order in which they arrived. A waiter whose process has ended
 //!   usually delays nobody.
 //! - A cancelled wait leaves nothing behind.
-//! - A restart or a failover of Redis causes no second holder. On `localhost`, a restart can, unless
-//!   you set [`wait_after_cold_start`](Builder::wait_after_cold_start).
+//! - A restart or a failover of Redis causes no second holder. On `localhost`, that holds for a
+//!   restart only if you set [`wait_after_cold_start`](Builder::wait_after_cold_start).
 //!
 //! The [guarantees](docs::guarantees) give the exact promises, and their assumptions.
 //!

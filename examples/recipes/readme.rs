@@ -108,8 +108,8 @@ impl Billing {
         let invoice = invoices.get_mut(&id).ok_or(ChargeError::Unknown)?;
         match outcome {
             Ok(()) => invoice.is_paid = true,
-            // The provider would repeat the decline for another card. Compare the key, because this
-            // write may arrive late, when a later key has already paid.
+            // Replace the key, or the provider would repeat this decline for another card. Replace
+            // only that key: in a real database, this write can arrive after a newer key has paid.
             Err(ChargeError::Declined) if invoice.idempotency_key == key => {
                 invoice.idempotency_key = new_key();
             }
@@ -166,12 +166,13 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
         tokio::spawn(pay(State(app), Path(invoice)))
     };
 
-    // The card is declined, and then the provider's reply is lost too.
     provider.lock().await.declines_cards = true;
     assert_eq!(call(redlock, 13).await?, StatusCode::PAYMENT_REQUIRED);
+    provider.lock().await.declines_cards = false;
+
     provider.lock().await.loses_replies = true;
-    assert_eq!(call(redlock, 13).await?, StatusCode::INTERNAL_SERVER_ERROR);
-    *provider.lock().await = Provider::default();
+    assert_eq!(call(redlock, 14).await?, StatusCode::INTERNAL_SERVER_ERROR);
+    *provider.lock().await = Provider::default(); // Count the payments from zero again.
 
     assert_eq!(
         call(&shut_down_client().await?, 1).await?,
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retry_pays_nothing_even_if_the_provider_has_forgotten_the_key() {
+    async fn a_paid_invoice_is_not_charged_again_even_if_its_key_has_expired() {
         let app = start();
         assert_eq!(call(&app).await, StatusCode::OK);
         app.billing.provider.lock().await.outcomes.clear();

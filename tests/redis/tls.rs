@@ -153,7 +153,8 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
 
     // By name and by address.
     for host in ["localhost", "127.0.0.1"] {
-        // On a busy machine, the servers start too far apart to pass for a new deployment.
+        // The restart grace is off, because on a busy machine the servers start too far apart to pass
+        // for a new deployment.
         let client = || {
             let urls = nodes.iter().map(|node| node.url(host));
             unhurried()

@@ -841,7 +841,7 @@ async fn sentinels_that_lack_the_primarys_password_are_found() {
 
     for sentinel in &sentinels {
         run(sentinel, "SENTINEL SET locks down-after-milliseconds 100");
-        until("the primary is flagged", || flags_for_good(sentinel)).await;
+        until("the primary is flagged", || has_flagged_for_good(sentinel)).await;
     }
     let (told, _) = doctor(&url, "");
     assert!(told.contains("2 of 2 sentinels flag it as down"), "{told}");
@@ -861,7 +861,7 @@ fn view_of_primary(sentinel: &Server) -> BTreeMap<String, String> {
 
 /// Whether a sentinel flags the primary because a `PING` has gone without a `PONG` for over 100 ms.
 /// A closed connection sets the flag too, but only until the sentinel reconnects.
-fn flags_for_good(sentinel: &Server) -> bool {
+fn has_flagged_for_good(sentinel: &Server) -> bool {
     let view = view_of_primary(sentinel);
     let unanswered_ms: u64 = view["last-ping-sent"].parse().unwrap();
     view["flags"].contains("s_down") && unanswered_ms > 100

@@ -47,7 +47,7 @@ struct App {
 async fn main() -> anyhow::Result<()> {
     // The library's warnings say what is wrong with Redis, and what to do about it.
     //
-    // With `log_internal_errors`, each line that cannot be written would panic. Without it, the
+    // By default, the subscriber panics if it cannot write to stderr. That is turned off here, so the
     // service takes payments without logging them while the log's disk is full.
     tracing_subscriber::fmt()
         .with_writer(io::stderr)
@@ -104,7 +104,7 @@ fn print_banner(address: SocketAddr) -> io::Result<()> {
         io::stdout(),
         "Listening on {address}. Try a payment:
   curl -i -X POST http://{address}/accounts/1/top-up/500
-Those above 10000 cents are declined, and 9999 fails with an unknown outcome."
+Payments above 10000 cents are declined, and one of 9999 fails with an unknown outcome."
     )
 }
 

@@ -134,8 +134,8 @@ impl Layer<Registry> for Listener {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, Registry>) {
-        // The crate ignores a panic here, even one in its own `Display` of a field. Locking first
-        // lets such a panic poison the list, which fails the test.
+        // Lock the list before formatting the fields. If a field's `Display` panics, the crate ignores
+        // the panic, but the poisoned list fails the test.
         let mut all = self.0.lock().unwrap();
 
         let mut told = Logged::new(event.metadata());
