@@ -2,11 +2,10 @@
 
 use std::{
     fs::File,
-    io::{BufRead, BufReader, Write},
+    io::Write,
     os::fd::OwnedFd,
     process::{Child, Command, Stdio},
     sync::mpsc,
-    thread,
     time::Duration,
 };
 
@@ -23,7 +22,7 @@ use test_support::{
     until_in_queue_for, urls,
 };
 
-use super::{command, ids::uuid_of, outcome, start};
+use super::{command, ids::uuid_of, lines, outcome, start};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -583,10 +582,7 @@ impl Terminal {
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let device = open(path, flags, Mode::empty()).expect("a terminal");
 
-        let screen = keyboard.try_clone().expect("a copy");
-        let (sender, lines) = mpsc::channel();
-        let mut printed = BufReader::new(screen).lines().map_while(Result::ok);
-        thread::spawn(move || printed.try_for_each(|line| sender.send(line)));
+        let lines = lines(Some(keyboard.try_clone().expect("a copy")));
         Self {
             keyboard,
             device,

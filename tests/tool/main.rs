@@ -15,7 +15,7 @@ mod run;
 use std::{
     io::{BufRead, BufReader, Read},
     process::{Child, Command, Stdio},
-    sync::mpsc,
+    sync::mpsc::{self, Receiver},
     thread,
 };
 
@@ -57,6 +57,29 @@ fn outcome(child: Child) -> (String, String, Option<i32>) {
         text(output.stderr),
         output.status.code(),
     )
+}
+
+/// The first of these `lines` of stderr that is not about the servers. `run` reports those whenever
+/// connecting takes a second, as it may on a busy machine.
+#[track_caller]
+fn next_notice(lines: &Receiver<String>) -> String {
+    loop {
+        let line = lines.recv_timeout(TIMEOUT).expect("a notice");
+        if !line.contains("the servers") {
+            return line;
+        }
+    }
+}
+
+fn lines(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
+    let (sender, receiver) = mpsc::channel();
+    let lines = BufReader::new(pipe.unwrap()).lines();
+    thread::spawn(move || {
+        lines
+            .map_while(Result::ok)
+            .try_for_each(|line| sender.send(line))
+    });
+    receiver
 }
 
 fn first_line(from: &mut Option<impl Read>) -> String {

@@ -13,8 +13,9 @@ use test_support::{Attempt, Server, client, eventually, residue, servers, until_
 use super::{
     command, first_line,
     ids::uuid_of,
+    lines,
     locks::{ask, named, outline, read},
-    outcome, start,
+    next_notice, outcome, start,
 };
 
 const NAME: &str = "config";
@@ -49,10 +50,8 @@ async fn reader(servers: &[Server], name: &str) -> (LockGuard, String) {
 
 /// Runs a command that prints its token, and ends when its input is closed.
 fn run(servers: &[Server], options: &[&str]) -> Child {
-    // With a grace, new servers vote only once all have replied, so one slow server would make the
-    // notice name the servers instead of the holders.
     let args = [
-        &["run", NAME, "--restart-grace", "0"],
+        &["run", NAME],
         options,
         &["--", "sh", "-c", "echo $FENCING_TOKEN; cat"],
     ]
@@ -87,7 +86,7 @@ fn s6_s7_f5_shared_commands_run_together_and_never_beside_an_exclusive_one() {
     assert_eq!(outcome(run(&servers, &["--no-wait", "--quiet"])), refused);
 
     let mut writer = run(&servers, &[]);
-    let told = first_line(&mut writer.stderr);
+    let told = next_notice(&lines(writer.stderr.take()));
     assert!(
         told.starts_with("redlock-fifo: waiting for config, which is held by 2 readers"),
         "{told}"
@@ -104,7 +103,11 @@ fn s6_s7_f5_shared_commands_run_together_and_never_beside_an_exclusive_one() {
     assert!(read.iter().all(|read| *read < written));
 
     let mut later = run(&servers, &["--shared"]);
-    assert!(first_line(&mut later.stderr).starts_with("redlock-fifo: waiting for config"));
+    let told = next_notice(&lines(later.stderr.take()));
+    assert!(
+        told.starts_with("redlock-fifo: waiting for config"),
+        "{told}"
+    );
     assert_eq!(outcome(writer).2, Some(0));
     assert!(token(&mut later) > written);
     assert_eq!(outcome(later).2, Some(0));

@@ -3,11 +3,11 @@
 use std::{
     env,
     fs::{self, File},
-    io::{BufRead, BufReader, Read, Write},
+    io::Write,
     os::{fd::OwnedFd, unix::process::ExitStatusExt},
     path::Path,
     process::{Child, Command, Stdio},
-    sync::mpsc::{self, Receiver, RecvTimeoutError},
+    sync::mpsc::{Receiver, RecvTimeoutError},
     thread,
     time::Duration,
 };
@@ -18,6 +18,8 @@ use rustix::{
     pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt},
 };
 use test_support::{Server, TIMEOUT, now, urls, waiting};
+
+use crate::{lines, next_notice};
 
 /// A shell in a session of its own. It is killed on drop.
 pub(super) struct Job {
@@ -98,10 +100,17 @@ impl Job {
         }
     }
 
-    /// The next line of stderr.
+    /// The next line of stderr that is not about the servers.
     #[track_caller]
     pub(super) fn notice(&self) -> String {
-        self.errors.recv_timeout(TIMEOUT).expect("a notice")
+        next_notice(&self.errors)
+    }
+
+    /// Asserts that the next line of stderr says that the job waits for the servers.
+    #[track_caller]
+    pub(super) fn waits_for_servers(&self) {
+        let line = self.errors.recv_timeout(TIMEOUT).expect("a notice");
+        assert!(line.contains("waiting for the servers"), "{line}");
     }
 
     /// The process whose id is the next line of stdout.
@@ -241,17 +250,6 @@ fn command(servers: &[Server], script: &str) -> Command {
         .env_remove("REDISCLI_AUTH");
     command.env("SHELL", "/bin/sh").env("SCRIPT", script);
     command
-}
-
-fn lines(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
-    let (sender, receiver) = mpsc::channel();
-    let lines = BufReader::new(pipe.unwrap()).lines();
-    thread::spawn(move || {
-        lines
-            .map_while(Result::ok)
-            .try_for_each(|line| sender.send(line))
-    });
-    receiver
 }
 
 #[track_caller]

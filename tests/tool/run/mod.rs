@@ -156,6 +156,23 @@ fn a_waiting_job_says_who_holds_the_lock_with_its_label() {
 }
 
 #[test]
+fn a_job_that_was_slow_to_connect_still_says_who_holds_the_lock() {
+    let servers = servers(1);
+    let first = ready(Job::run(&servers, "r", HOLD));
+    let proxy = Proxy::to(&servers[0]);
+    proxy.block(true);
+    let second = Job::run(&servers, &format!("r --nodes {}", proxy.url()), "echo ran");
+    second.waits_for_servers();
+
+    proxy.block(false);
+
+    let notice = second.notice();
+    assert!(notice.contains("r, which is held by "), "{notice}");
+    finish(first);
+    second.ends(0, &["ran"]);
+}
+
+#[test]
 fn an_empty_label_counts_as_none() {
     let servers = servers(1);
     Job::run(&servers, "r --label ''", "echo ran").ends(0, &["ran"]);
@@ -209,7 +226,7 @@ fn the_timeout_covers_the_wait_for_the_servers() {
     // Servers that are away are an error, and not a busy lock.
     let told = Job::run(&servers, "r --timeout 0.2 -E 0 --quiet", "echo ran").ends(69, &[]);
     assert_ne!(told, "");
-    assert!(job.notice().contains("waiting for the servers"));
+    job.waits_for_servers();
     servers[0].restart();
     job.ends(0, &["ran"]);
 }

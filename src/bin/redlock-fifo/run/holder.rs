@@ -380,7 +380,8 @@ fn spawn_like_a_shell(words: &[OsString], token: &str) -> io::Result<Child> {
     }
 }
 
-/// Sleeps for [`NOTICE_AFTER`], and then reports what blocks the request: the servers or holders.
+/// Sleeps for [`NOTICE_AFTER`], and then reports what blocks the request: first the servers if they
+/// are not ready, and then the holders.
 async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
     sleep(NOTICE_AFTER).await;
 
@@ -397,7 +398,12 @@ async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
             let state = in_tool_terms(&health);
             notify(format!("the servers are still {state}"));
         }
-        return;
+
+        while !redlock.health().is_ready() {
+            sleep(NOTICE_AFTER).await;
+        }
+        // Let the request take a free lock first, or the notice could name this process.
+        sleep(NOTICE_AFTER).await;
     }
 
     for name in names {
