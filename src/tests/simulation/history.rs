@@ -402,8 +402,8 @@ pub(super) enum What {
 pub(super) enum Out {
     /// The call's own request removed it.
     Own,
-    /// The vote or the place expired `ago` ms before the node's next command revealed it. The
-    /// client had been alive, with a healthy link to the node, for `healthy` ms.
+    /// The vote or the place expired `ago` ms before the node's next command revealed it. At the
+    /// expiry, the client had been alive, with a healthy link to the node, for `healthy` ms.
     Expired { vote: bool, ago: Ms, healthy: Ms },
     /// Its turn came while its client had no subscription (R4).
     Unheard,

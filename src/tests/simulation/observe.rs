@@ -494,11 +494,17 @@ impl World {
     }
 
     fn expired(&self, change: &Change<'_>, call: u16, expiry: u64, is_vote: bool) -> Out {
-        let client = self.history.call(call).client;
+        let ago = change.clock - expiry;
+
+        // A snapshot can bring back a place that has already expired. The restart has ended that one.
+        let started = self.servers[change.node].started;
+        let expired_at = self.now().saturating_sub(ago).max(started);
+        let healthy_since = self.history.healthy_since(call, change.node, expired_at);
+
         Out::Expired {
             vote: is_vote,
-            ago: change.clock - expiry,
-            healthy: self.healthy_for(client, change.node),
+            ago,
+            healthy: healthy_since.map_or(0, |since| expired_at - since),
         }
     }
 
