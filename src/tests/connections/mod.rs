@@ -16,6 +16,7 @@ mod services;
 
 use std::time::Duration;
 
+use redis::Value;
 use tokio::time::sleep;
 
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
     testing::{
         MemoryDeployment,
         network::{Exchange, NetworkState},
-        resp::Response,
+        resp::{Response, bulk},
     },
 };
 
@@ -65,6 +66,13 @@ async fn connect(cluster: &MemoryDeployment) -> FifoRedlock {
         .unwrap()
 }
 
+/// Makes `name` lead to `server` on all hosts.
+fn point(cluster: &MemoryDeployment, name: &str, server: usize) {
+    for host in &mut cluster.network.state().hosts {
+        host.names.insert(name.to_owned(), [server].into());
+    }
+}
+
 /// Lets `change` alter each reply, as a proxy could.
 fn tap(
     cluster: &MemoryDeployment,
@@ -75,6 +83,13 @@ fn tap(
         change(&mut network.state(), exchange, reply)
     };
     *cluster.network.tap.lock().unwrap() = Some(Box::new(tap));
+}
+
+/// Takes `field` out of a reply to `INFO`.
+fn hide(field: &str, reply: &mut Response) {
+    if let Ok(Value::BulkString(info)) = reply {
+        *reply = Ok(bulk(String::from_utf8_lossy(info).replace(field, "hidden")));
+    }
 }
 
 /// Sends these bytes instead of a reply. Nothing follows them, except the end of the stream if it

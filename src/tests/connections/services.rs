@@ -4,15 +4,14 @@
 use std::sync::{Arc, Mutex};
 
 use futures::future::try_join_all;
-use redis::Value;
 use test_support::events::Listener;
 use tokio::time::{Instant, sleep};
 
-use super::{GRACE, TTL, builder, millis, secs, servers, tap};
+use super::{GRACE, TTL, builder, hide, millis, secs, servers, tap};
 use crate::{
     Builder, Credentials, FifoRedlock,
     node::hash_slot,
-    testing::{MemoryDeployment, Topology, resp::bulk},
+    testing::{MemoryDeployment, Topology},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -55,12 +54,7 @@ async fn imitate(service: Service) -> (MemoryDeployment, Builder) {
                     .unwrap()
                     .reset();
             }
-            (Service::Hides(field), None) => {
-                if let Ok(Value::BulkString(info)) = reply {
-                    *reply = Ok(bulk(String::from_utf8_lossy(info).replace(field, "hidden")));
-                }
-                return;
-            }
+            (Service::Hides(field), None) => return hide(field, reply),
             _ => return,
         };
         *reply = Err(refusal.to_owned());
