@@ -287,7 +287,9 @@ impl Builder {
 
     /// Whether a new client waits until its servers have run for `restart_grace`. Nothing tells a
     /// new server from one that has restarted and forgotten its locks. After a restart that it has
-    /// witnessed, a client always waits.
+    /// witnessed, a client always waits. With this setting on, holders also
+    /// [restore their locks](crate::docs::deploying#what-your-code-sees-when-the-only-server-restarts)
+    /// during that wait. Use the same value in all clients.
     ///
     /// A server without replicas may also be a primary that has restarted and been replaced. For
     /// the first ten minutes of its uptime, the client therefore opens a connection every few

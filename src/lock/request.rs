@@ -158,7 +158,8 @@ impl LockRequest {
     /// The guard is returned only when a majority of the nodes and their replicas have the hold
     /// ([S10](crate::docs::guarantees#safety)). That takes one more round trip, or about six with
     /// replicas. If a replica has just left or hangs, it takes up to 8 s + `address_lag`. A server
-    /// that restarts without its data forgets the hold.
+    /// that restarts without its data forgets the hold, and only a guard that is still held can
+    /// restore it.
     ///
     /// # Examples
     ///

@@ -295,8 +295,9 @@ impl MemoryServer {
     }
 
     /// Forgets the holders and the waiters of the lock and the semaphore `name`, as an eviction
-    /// would. A lease is lost once a quorum of the nodes has forgotten it. `name` is the lock's
-    /// name, without a client's `key_prefix`.
+    /// would. A lease is lost once a quorum of the nodes has forgotten it, unless its holder can
+    /// restore it during a restart's grace. `name` is the lock's name, without a client's
+    /// `key_prefix`.
     ///
     /// As with a real eviction, another request can then get the lock before the holder notices.
     /// While the clock is paused, it can even get the same fencing token.

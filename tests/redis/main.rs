@@ -13,6 +13,7 @@ mod keys;
 mod peers;
 mod refusals;
 mod replicas;
+mod restarts;
 mod runtimes;
 mod sentinel;
 mod setups;

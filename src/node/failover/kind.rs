@@ -11,7 +11,7 @@ use super::timing::YOUNG;
 use crate::{
     error::Cause,
     node::{error, info::Replication},
-    proto::{nodes::Incarnation, time::Time},
+    proto::{nodes::Incarnation, time::Time, timing::Timing},
     settings::Settings,
 };
 
@@ -41,6 +41,8 @@ pub(super) struct Evidence<'a> {
     pub(super) replication: Option<&'a Replication>,
     pub(super) has_record: bool,
     pub(super) incarnation: Incarnation,
+    /// When the client last found that two servers of the node may have run at the same time.
+    pub(super) overlap_at: Option<Time>,
 }
 
 impl Evidence<'_> {
@@ -100,6 +102,29 @@ impl Kind {
         Ok(Self::Lone)
     }
 
+    /// Until when a holder may restore a lease that this server has forgotten, because its grace
+    /// keeps all other clients out (R7). `None` if the client cannot be sure of that.
+    pub(super) fn restores_until(self, evidence: Evidence<'_>, timing: &Timing) -> Option<Time> {
+        // New clients wait for a young server, and its look-ups would find a promoted replica.
+        let is_young = matches!(self, Self::Young { .. });
+        let shows_state = evidence.incarnation.has_uptime && evidence.replication.is_some();
+        if !is_young || !shows_state {
+            return None;
+        }
+
+        // A lease from before an overlap can be valid for a grace. Its old server may still have
+        // clients, and would give them the lock once the holder stopped renewing it there.
+        let started = evidence.incarnation.earliest_start;
+        if let Some(overlap_at) = evidence.overlap_at
+            && started < overlap_at.plus(timing.restart_grace)
+        {
+            return None;
+        }
+
+        // Another client's grace may end sooner than this client's, but not before this.
+        Some(started.plus(timing.restart_grace))
+    }
+
     pub(super) fn has_terms(self) -> bool {
         matches!(self, Self::Member | Self::Observer)
     }
@@ -143,6 +168,7 @@ mod tests {
                 latest_start: start,
                 has_uptime: true,
             },
+            overlap_at: None,
         }
     }
 
@@ -220,6 +246,19 @@ mod tests {
         // Terms need the server's replication ids.
         in_group.replication = None;
         assert_eq!(kind(in_group), Some(Kind::Lone));
+    }
+
+    #[test]
+    fn s9_a_lease_is_not_restored_over_a_supplied_connection() {
+        let alone = Replication::default();
+        for is_supplied in [false, true] {
+            let mut evidence = server(NOW, &alone);
+            evidence.is_supplied = is_supplied;
+
+            let kind = kind(evidence).unwrap();
+            let until = kind.restores_until(evidence, &Timing::default());
+            assert_eq!(until.is_none(), is_supplied);
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! | question | decided by |
 //! |---|---|
 //! | Which kind of server is this? | [`Kind::of`] |
+//! | May a holder restore its lease after a restart? | [`Kind::restores_until`] |
 //! | Does a new term begin? | `cause_of_term` in `term.lua` |
 //! | When do the term's votes count? | [`takeover::takeover`], and `open` in `term.lua` |
 //! | Is a client admitted? | `admit` in `term.lua`, and [`Member::handle_refresh`] |

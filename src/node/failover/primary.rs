@@ -56,6 +56,8 @@ pub(in crate::node) struct Primary {
     /// account, whereas the session has what the server says of itself.
     pub(in crate::node) incarnation: Incarnation,
     pub(super) kind: Kind,
+    /// See [`Kind::restores_until`].
+    restores_until: Option<Time>,
     pub(super) server: Server,
     pub(super) primary_lease: Arc<PrimaryLease>,
     clock: Clock,
@@ -128,8 +130,10 @@ impl Primary {
             replication: session.found.replication.as_ref(),
             has_record: session.found.has_record,
             incarnation,
+            overlap_at: known.note_overlap(context.index, &session, clock.now()),
         };
         let kind = Kind::of(evidence, &context.settings, clock.now())?;
+        let restores_until = kind.restores_until(evidence, &context.settings.timing);
         if kind.has_terms() {
             known.remember_terms(context.index, &session);
             // Another server of the group may be older and have granted locks. An unbounded start
@@ -142,6 +146,7 @@ impl Primary {
             session,
             incarnation,
             kind,
+            restores_until,
             server,
             primary_lease,
             clock,
@@ -163,6 +168,7 @@ impl Primary {
             clock: self.session.node_clock(),
             pushes: self.session.found.listens,
             takeover,
+            restores_until: self.restores_until,
         }
     }
 

@@ -12,6 +12,7 @@ mod misplaced;
 mod names;
 mod outages;
 mod reconnects;
+mod restarts;
 mod services;
 
 use std::time::Duration;

@@ -5,6 +5,7 @@ use std::{cell::RefCell, collections::HashMap, slice};
 
 use super::{
     client::channel_of,
+    scenario::{Scenario, TIMING},
     shared::{Shared, digest},
 };
 use crate::{
@@ -118,8 +119,8 @@ impl Server {
     }
 
     /// The result of a handshake.
-    pub(super) fn session(&self, session_id: u64, now: Time, lie: Lie) -> SessionInfo {
-        let start = if lie == Lie::HidesItsRestart {
+    pub(super) fn session(&self, session_id: u64, now: Time, scenario: &Scenario) -> SessionInfo {
+        let start = if scenario.lie == Lie::HidesItsRestart {
             self.deployed
         } else {
             self.started
@@ -131,12 +132,15 @@ impl Server {
             has_uptime: true,
         };
 
+        let grace_end = start.plus(TIMING.restart_grace);
         SessionInfo {
             id: session_id,
             incarnation,
             clock: self.clock(now),
             pushes: true,
             takeover: None,
+            // The model's servers hide nothing, and never overlap.
+            restores_until: scenario.wait_after_cold_start.then_some(grace_end),
         }
     }
 

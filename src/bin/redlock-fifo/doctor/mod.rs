@@ -291,8 +291,8 @@ fn compare_clients(
 
 /// Reports what a restart can do without `wait_after_cold_start`, which is off for local servers.
 fn report_cold_starts(servers: &[Examined], node_count: usize, report: &mut Report) {
-    let problem =
-        "wait_after_cold_start is off, so after a restart a new client can become a second holder";
+    let problem = "wait_after_cold_start is off, so a restart can end held locks, and a new client \
+                   can then become a second holder";
     let advice = "Set wait_after_cold_start(true) in all clients, and pass --wait-after-cold-start \
                   to this tool.";
 
