@@ -496,7 +496,7 @@ impl World {
     fn expired(&self, change: &Change<'_>, call: u16, expiry: u64, is_vote: bool) -> Out {
         let ago = change.clock - expiry;
 
-        // A snapshot can bring back a place that has already expired. The restart has ended that one.
+        // A snapshot can bring back a place that has already expired. Date that at the restart.
         let started = self.servers[change.node].started;
         let expired_at = self.now().saturating_sub(ago).max(started);
         let healthy_since = self.history.healthy_since(call, change.node, expired_at);
