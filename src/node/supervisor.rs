@@ -481,7 +481,7 @@ impl Supervisor {
         backoff: &Backoff,
         log: &mut NodeLog,
     ) -> EndedSession {
-        let Context { index, clock, .. } = self.context;
+        let clock = self.context.clock;
         let primary = Arc::new(primary);
         let session = &primary.session;
 
@@ -491,7 +491,7 @@ impl Supervisor {
         // out the leases that it may have granted until then.
         let up_since = primary.incarnation.latest_start;
         self.known
-            .remember_server(index, session, up_since, Time::NEVER);
+            .remember_server(&self.context, session, up_since, Time::NEVER);
 
         // A shutdown watches this flag, and waits until the client is no member any more.
         self.is_member.send_replace(member.is_some());
@@ -510,7 +510,7 @@ impl Supervisor {
         session.liveness.lose(cause);
         self.publish_end(cause);
         self.known
-            .remember_server(index, session, up_since, clock.now());
+            .remember_server(&self.context, session, up_since, clock.now());
 
         EndedSession {
             cause,

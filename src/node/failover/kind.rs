@@ -105,7 +105,7 @@ impl Kind {
     /// Until when a holder may restore a lease that this server has forgotten, because its grace
     /// keeps all other clients out (R7). `None` if the client cannot be sure of that.
     pub(super) fn restores_until(self, evidence: Evidence<'_>, timing: &Timing) -> Option<Time> {
-        // New clients wait for a young server, and its look-ups would find a promoted replica.
+        // `Young` means that new clients wait, and that this client would find a promoted replica.
         let is_young = matches!(self, Self::Young { .. });
         let shows_state = evidence.incarnation.has_uptime && evidence.replication.is_some();
         if !is_young || !shows_state {
@@ -121,7 +121,7 @@ impl Kind {
             return None;
         }
 
-        // Another client's grace may end sooner than this client's, but not before this.
+        // No client's grace can end earlier.
         Some(started.plus(timing.restart_grace))
     }
 

@@ -107,7 +107,7 @@ impl Primary {
         if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
             session.liveness.lose(SessionEnd::Moved);
             let started = session.found.incarnation.latest_start;
-            known.remember_server(context.index, &session, started, clock.now());
+            known.remember_server(context, &session, started, clock.now());
             return Err(Down::AnotherProcess.into());
         }
 
@@ -124,13 +124,14 @@ impl Primary {
             latest_start: server.serves_since,
             ..session.found.incarnation
         };
+        let overlap_at = known.note_overlap(context, &session);
         let evidence = Evidence {
             is_supplied: session.connection.is_supplied(),
             is_in_group: discovery.is_group() || known.had_terms(context.index, &session),
             replication: session.found.replication.as_ref(),
             has_record: session.found.has_record,
             incarnation,
-            overlap_at: known.note_overlap(context.index, &session, clock.now()),
+            overlap_at,
         };
         let kind = Kind::of(evidence, &context.settings, clock.now())?;
         let restores_until = kind.restores_until(evidence, &context.settings.timing);

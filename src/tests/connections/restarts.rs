@@ -29,12 +29,12 @@ fn remote(cluster: &MemoryDeployment, host: usize) -> Builder {
     builder(cluster, host, &names[..cluster.servers().len()])
 }
 
-async fn connect(builder: Builder) -> FifoRedlock {
+async fn client(builder: Builder) -> FifoRedlock {
     builder.connect().await.unwrap()
 }
 
 async fn hold(builder: Builder, ttl: Duration) -> LockGuard {
-    connect(builder).await.lock("r", ttl).await.unwrap()
+    client(builder).await.lock("r", ttl).await.unwrap()
 }
 
 fn restart_all(cluster: &MemoryDeployment) {
@@ -43,10 +43,10 @@ fn restart_all(cluster: &MemoryDeployment) {
     }
 }
 
-fn reset_connections(cluster: &MemoryDeployment, host: usize) {
+fn disconnect_holder(cluster: &MemoryDeployment) {
     cluster.network.change(|state| {
         for connection in state.connections.values_mut() {
-            if connection.host == host {
+            if connection.host == HOLDER {
                 connection.reset();
             }
         }
@@ -81,7 +81,7 @@ async fn l5_every_kind_of_lease_survives_a_restart_of_all_servers() {
     for count in [1, 3] {
         for (ttl, downtime) in [(TTL, 0), (TTL, 3), (GRACE, 15)] {
             let cluster = servers(count).await;
-            let holder = connect(remote(&cluster, HOLDER)).await;
+            let holder = client(remote(&cluster, HOLDER)).await;
             let guards = [
                 holder.lock("writer", ttl).await.unwrap(),
                 holder.lock("readers", ttl).shared().await.unwrap(),
@@ -98,7 +98,7 @@ async fn l5_every_kind_of_lease_survives_a_restart_of_all_servers() {
 
             // The rival reaches the servers first, and takes the keys.
             delay_reconnects(&cluster, millis(300));
-            let rival = connect(remote(&cluster, RIVAL)).await;
+            let rival = client(remote(&cluster, RIVAL)).await;
             let requests = [
                 rival.lock("writer", ttl),
                 rival.lock("readers", ttl),
@@ -120,13 +120,13 @@ async fn f1_s2_waiters_follow_a_restored_lease_in_order() {
     for count in [1, 3] {
         let cluster = servers(count).await;
         let guard = hold(remote(&cluster, HOLDER), TTL).await;
-        let early = connect(remote(&cluster, HOLDER)).await;
+        let early = client(remote(&cluster, HOLDER)).await;
         let first = tokio::spawn(early.lock("r", TTL));
         sleep(secs(2)).await;
 
         restart_all(&cluster);
         delay_reconnects(&cluster, millis(300));
-        let late = connect(remote(&cluster, RIVAL)).await;
+        let late = client(remote(&cluster, RIVAL)).await;
         let second = tokio::spawn(late.lock("r", TTL));
         assert_survives(&guard).await;
 
@@ -157,10 +157,23 @@ async fn l5_a_lease_survives_two_restarts_in_a_row() {
 #[tokio::test(start_paused = true)]
 async fn l5_a_lease_survives_a_restart_that_follows_a_reconnect() {
     let cluster = servers(1).await;
-    let guard = hold(remote(&cluster, HOLDER).partitions(3), TTL).await;
-
-    reset_connections(&cluster, HOLDER);
+    let guard = hold(remote(&cluster, HOLDER), TTL).await;
     sleep(secs(1)).await;
+
+    disconnect_holder(&cluster);
+    sleep(secs(1)).await;
+    restart_all(&cluster);
+
+    assert_survives(&guard).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn l5_leases_in_several_partitions_survive_a_restart() {
+    let cluster = servers(1).await;
+    let holder = client(remote(&cluster, HOLDER).partitions(3)).await;
+    let request = holder.lock_all(["export", "report", "invoice"], TTL);
+    let guard = request.await.unwrap();
+
     restart_all(&cluster);
 
     assert_survives(&guard).await;
@@ -169,7 +182,7 @@ async fn l5_a_lease_survives_a_restart_that_follows_a_reconnect() {
 #[tokio::test(start_paused = true)]
 async fn l5_a_leader_keeps_its_term_across_a_restart() {
     let cluster = servers(1).await;
-    let holder = connect(remote(&cluster, HOLDER)).await;
+    let holder = client(remote(&cluster, HOLDER)).await;
 
     let leader = holder.lock("r", TTL).lead(|_lease| {
         restart_all(&cluster);
@@ -182,12 +195,12 @@ async fn l5_a_leader_keeps_its_term_across_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn l5_a_lease_can_be_extended_by_hand_across_a_restart() {
     let cluster = servers(1).await;
-    let holder = connect(remote(&cluster, HOLDER)).await;
+    let holder = client(remote(&cluster, HOLDER)).await;
     let guard = holder.lock("r", TTL).auto_extend(false).await.unwrap();
 
     restart_all(&cluster);
     delay_reconnects(&cluster, millis(100));
-    let rival = connect(remote(&cluster, RIVAL)).await;
+    let rival = client(remote(&cluster, RIVAL)).await;
     let waiter = tokio::spawn(rival.lock("r", TTL));
     for _ in 0..8 {
         sleep(TTL / 2).await;
@@ -201,7 +214,7 @@ async fn l5_a_lease_can_be_extended_by_hand_across_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn s10_a_holder_restores_its_min_hold_after_a_restart() {
     let cluster = servers(1).await;
-    let holder = connect(remote(&cluster, HOLDER)).await;
+    let holder = client(remote(&cluster, HOLDER)).await;
     let guard = holder.lock("r", TTL).min_hold(3 * GRACE).await.unwrap();
 
     restart_all(&cluster);
@@ -217,7 +230,7 @@ async fn s10_a_holder_restores_its_min_hold_after_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn a_restored_lease_can_be_revoked_during_the_grace() {
     let cluster = servers(1).await;
-    let holder = connect(remote(&cluster, HOLDER)).await;
+    let holder = client(remote(&cluster, HOLDER)).await;
     let guard = holder.lock("r", TTL).await.unwrap();
     let admin = holder.admin();
     let lock = admin.inspect("r").await.unwrap();
@@ -233,7 +246,7 @@ async fn a_restored_lease_can_be_revoked_during_the_grace() {
 // ---- Two servers behind one address
 
 /// Two servers that have run for a long time, and a holder on the old one.
-async fn before_rolling_update(ttl: Duration) -> (MemoryDeployment, LockGuard) {
+async fn holder_on_old_server(ttl: Duration) -> (MemoryDeployment, LockGuard) {
     let cluster = servers(2).await;
     sleep(YOUNG).await;
     point(&cluster, "redis", OLD);
@@ -251,11 +264,11 @@ async fn roll_out(cluster: &MemoryDeployment, delay: Duration) {
 /// The rival stays on the old server, where the holder's key expires.
 #[tokio::test(start_paused = true)]
 async fn s1_a_lease_is_not_restored_if_the_old_server_has_replied_beside_the_new_one() {
-    let (cluster, guard) = before_rolling_update(TTL).await;
-    let rival = connect(builder(&cluster, RIVAL, &["redis"])).await;
+    let (cluster, guard) = holder_on_old_server(TTL).await;
+    let rival = client(builder(&cluster, RIVAL, &["redis"])).await;
 
     roll_out(&cluster, secs(5)).await;
-    reset_connections(&cluster, HOLDER);
+    disconnect_holder(&cluster);
 
     assert_lost_at_once(&guard).await;
     assert!(rival.lock("r", TTL).wait_timeout(TTL).await.is_ok());
@@ -263,13 +276,55 @@ async fn s1_a_lease_is_not_restored_if_the_old_server_has_replied_beside_the_new
 
 #[tokio::test(start_paused = true)]
 async fn s1_a_lease_is_not_restored_if_the_old_server_has_only_fallen_silent() {
-    let (cluster, guard) = before_rolling_update(GRACE).await;
+    // The new server starts before the holder has given up on the old one, or afterwards.
+    for silence in [0, 20] {
+        let (cluster, guard) = holder_on_old_server(GRACE).await;
 
-    cluster.network.state().link(HOLDER, OLD).blocks_commands = true;
+        cluster.network.state().link(HOLDER, OLD).blocks_commands = true;
+        sleep(secs(silence)).await;
+        roll_out(&cluster, Duration::ZERO).await;
+
+        let loss = timeout(GRACE, guard.lost()).await;
+        assert_eq!(loss, Ok(LeaseLost::QuorumLost));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn s1_a_lease_is_not_restored_while_another_partition_is_connected_to_the_old_server() {
+    let cluster = servers(2).await;
+    point(&cluster, "redis", OLD);
+    let holder = client(builder(&cluster, HOLDER, &["redis"]).partitions(3)).await;
+    let others = holder.lock_all(["export", "report", "invoice"], TTL);
+    drop(others.await.unwrap());
+    let guard = holder.lock("r", TTL).await.unwrap();
+
+    // Only the lock's own connection breaks.
     roll_out(&cluster, Duration::ZERO).await;
+    tap(&cluster, |state, exchange, _| {
+        if is_request(exchange) && exchange.server == OLD {
+            send_instead(state, exchange, b"", true);
+        }
+    });
+    let _ = guard.verify().now_or_never();
 
-    let loss = timeout(GRACE, guard.lost()).await;
-    assert_eq!(loss, Ok(LeaseLost::QuorumLost));
+    assert_lost_at_once(&guard).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn s1_a_lease_is_not_restored_on_another_server_than_the_one_that_denied_it() {
+    let (cluster, guard) = holder_on_old_server(TTL).await;
+
+    // A snapshot brings back an earlier holder's key, so the repair has to wait.
+    cluster.server(OLD).restart();
+    let earlier_holder = ["SET", "r", "a:b:10000:earlier:1", "PX", "10000"];
+    cluster.server(OLD).command(&earlier_holder).unwrap();
+    sleep(secs(1)).await;
+    assert!(guard.is_held());
+
+    cluster.server(OLD).stop();
+    point(&cluster, "redis", NEW);
+
+    assert_lost_at_once(&guard).await;
 }
 
 /// The uptime cannot show so short an overlap.
@@ -286,11 +341,31 @@ async fn s1_a_lease_is_not_restored_if_a_look_up_finds_the_new_server_at_once() 
     assert_lost_at_once(&guard).await;
 }
 
-/// A call shows the switch, or the check that goes with a call after five seconds.
+#[tokio::test(start_paused = true)]
+async fn s1_a_lease_is_not_restored_if_the_address_has_moved_back_and_forth() {
+    let cluster = servers(2).await;
+    point(&cluster, "redis", OLD);
+    let guard = hold(builder(&cluster, HOLDER, &["redis"]), TTL).await;
+    sleep(millis(1900)).await;
+
+    // A look-up finds the new server, but the next session leads to the old one again.
+    cluster.server(NEW).restart();
+    let in_turn = [NEW, OLD, NEW].into();
+    cluster.network.state().hosts[HOLDER]
+        .names
+        .insert("redis".to_owned(), in_turn);
+    sleep(millis(300)).await;
+    assert!(guard.is_held());
+    disconnect_holder(&cluster);
+
+    assert_lost_at_once(&guard).await;
+}
+
+/// The holder learns of the switch from its next call, or after five idle seconds from a heartbeat.
 #[tokio::test(start_paused = true)]
 async fn s1_a_lease_is_not_restored_if_a_proxy_has_switched_to_the_new_server() {
     for idle_for in [0, 6] {
-        let (cluster, guard) = before_rolling_update(GRACE).await;
+        let (cluster, guard) = holder_on_old_server(GRACE).await;
         sleep(secs(idle_for)).await;
 
         roll_out(&cluster, Duration::ZERO).await;
@@ -306,7 +381,7 @@ async fn s1_a_lease_is_not_restored_if_a_proxy_has_switched_to_the_new_server() 
 #[tokio::test(start_paused = true)]
 async fn s1_a_lease_is_not_restored_if_a_reconnect_or_a_restart_follows_an_overlap() {
     for restarts in [false, true] {
-        let (cluster, guard) = before_rolling_update(GRACE).await;
+        let (cluster, guard) = holder_on_old_server(GRACE).await;
         roll_out(&cluster, secs(5)).await;
 
         // The first session to the new server ends before the holder hears the denial. The next
@@ -318,7 +393,7 @@ async fn s1_a_lease_is_not_restored_if_a_reconnect_or_a_restart_follows_an_overl
                 state.hosts[HOLDER].dns_delay = secs(4);
             }
         });
-        reset_connections(&cluster, HOLDER);
+        disconnect_holder(&cluster);
 
         sleep(millis(3900)).await;
         assert!(guard.is_held());
@@ -334,7 +409,7 @@ async fn s1_a_lease_is_not_restored_if_a_reconnect_or_a_restart_follows_an_overl
 async fn l5_a_later_lease_survives_a_restart_after_a_rolling_update() {
     let cluster = servers(2).await;
     point(&cluster, "redis", OLD);
-    let holder = connect(builder(&cluster, HOLDER, &["redis"])).await;
+    let holder = client(builder(&cluster, HOLDER, &["redis"])).await;
     roll_out(&cluster, secs(5)).await;
     sleep(2 * GRACE).await;
     let guard = holder.lock("r", TTL).await.unwrap();
@@ -420,7 +495,7 @@ async fn s3_a_lease_is_not_restored_on_a_server_that_hides_its_state() {
 
 #[tokio::test(start_paused = true)]
 async fn s3_a_lease_is_not_restored_on_a_replacement_that_is_past_its_grace() {
-    let (cluster, guard) = before_rolling_update(TTL).await;
+    let (cluster, guard) = holder_on_old_server(TTL).await;
 
     cluster.server(OLD).stop();
     point(&cluster, "redis", NEW);
@@ -430,12 +505,12 @@ async fn s3_a_lease_is_not_restored_on_a_replacement_that_is_past_its_grace() {
 
 #[tokio::test(start_paused = true)]
 async fn s3_a_lease_is_not_restored_after_a_flush_once_a_newcomer_can_lock() {
-    let (cluster, guard) = before_rolling_update(TTL).await;
+    let (cluster, guard) = holder_on_old_server(TTL).await;
 
     // The holder notices the restart a little late, so its own grace ends after a newcomer's.
     roll_out(&cluster, millis(1800)).await;
     cluster.server(OLD).stop();
-    let newcomer = connect(builder(&cluster, RIVAL, &["redis"])).await;
+    let newcomer = client(builder(&cluster, RIVAL, &["redis"])).await;
     drop(newcomer.lock("other", TTL).await.unwrap());
     assert!(guard.is_held());
 
