@@ -267,11 +267,22 @@ async fn s1_a_lease_is_not_restored_if_the_old_server_has_replied_beside_the_new
     let (cluster, guard) = holder_on_old_server(TTL).await;
     let rival = client(builder(&cluster, RIVAL, &["redis"])).await;
 
-    roll_out(&cluster, secs(5)).await;
+    roll_out(&cluster, millis(1500)).await;
+    guard.verify().await.unwrap();
     disconnect_holder(&cluster);
 
     assert_lost_at_once(&guard).await;
-    assert!(rival.lock("r", TTL).wait_timeout(TTL).await.is_ok());
+    assert!(rival.lock("r", TTL).wait_timeout(2 * TTL).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn s1_a_lease_is_not_restored_if_an_idle_connection_has_outlasted_the_new_servers_start() {
+    let (cluster, guard) = holder_on_old_server(GRACE).await;
+
+    roll_out(&cluster, secs(3)).await;
+    disconnect_holder(&cluster);
+
+    assert_lost_at_once(&guard).await;
 }
 
 #[tokio::test(start_paused = true)]
