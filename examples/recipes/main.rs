@@ -6,12 +6,13 @@
 //! Each file starts with the code that the manual shows. The function `demo` after it runs that
 //! code.
 
+mod billing;
 mod cache_fill;
 mod deploy_queue;
 mod long_job;
 mod own_thread;
+mod payment;
 mod permits;
-mod readme;
 mod serverless;
 mod stage;
 mod transfer;
@@ -26,8 +27,8 @@ const RECIPES: [&str; 8] = [
     "deploy_queue",
     "long_job",
     "own_thread",
+    "payment",
     "permits",
-    "readme",
     "serverless",
     "transfer",
 ];
@@ -67,8 +68,8 @@ async fn demo(recipe: &str, redlock: &FifoRedlock) -> Result<()> {
         "deploy_queue" => deploy_queue::demo(redlock).await,
         "long_job" => long_job::demo(redlock).await,
         "own_thread" => own_thread::demo().await,
+        "payment" => payment::demo(redlock).await,
         "permits" => permits::demo(redlock).await,
-        "readme" => readme::demo(redlock).await,
         "serverless" => serverless::demo(redlock).await,
         "transfer" => transfer::demo(redlock).await,
         _ => bail!("name a recipe, or `all`: {}", RECIPES.join(", ")),

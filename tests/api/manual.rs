@@ -161,7 +161,7 @@ fn each_recipe_shows_the_start_of_its_program() {
         let Some((start, _)) = text.split_once("pub(crate) async fn demo") else {
             continue;
         };
-        if name == "readme" {
+        if name == "payment" {
             continue;
         }
         // Leave out the comments on the module and on `demo`.
@@ -198,5 +198,5 @@ fn the_readme_shows_the_handler_of_its_program() {
         .1
         .split_once("```")
         .unwrap();
-    assert!(read("examples/recipes/readme.rs").contains(handler));
+    assert!(read("examples/recipes/payment.rs").contains(handler));
 }

@@ -4,12 +4,14 @@
 
 #![allow(dead_code, reason = "only the program runs the demos")]
 
+#[path = "../billing.rs"]
+mod billing;
 #[path = "../cache_fill.rs"]
 mod cache_fill;
 #[path = "../long_job.rs"]
 mod long_job;
-#[path = "../readme.rs"]
-mod readme;
+#[path = "../payment.rs"]
+mod payment;
 #[path = "../stage.rs"]
 mod stage;
 #[path = "../transfer.rs"]

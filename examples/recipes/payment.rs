@@ -1,23 +1,16 @@
-//! The handler that the README shows.
+//! A handler that pays an invoice once, however often its caller retries.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
 use redlock_fifo::{FifoRedlock, LockGuard};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::stage::{revoke, shut_down_client, until_waiting};
+use crate::billing::{Billing, ChargeError};
 
 #[derive(Clone)]
 struct App {
@@ -72,86 +65,13 @@ async fn settle(billing: Billing, id: u64, guard: LockGuard) -> StatusCode {
     }
 }
 
-/// Stands in for your database and your payment provider.
-#[derive(Clone, Default)]
-struct Billing {
-    invoices: Arc<Mutex<HashMap<u64, Invoice>>>,
-    provider: Arc<Mutex<Provider>>,
-}
-
-#[derive(Clone, Copy)]
-struct Invoice {
-    is_paid: bool,
-    /// Stands in for a random UUID, which is created with the invoice.
-    idempotency_key: u64,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum ChargeError {
-    Declined,
-    Unknown,
-}
-
-impl Billing {
-    async fn load_invoice(&self, id: u64) -> Result<Invoice, ChargeError> {
-        let new_invoice = Invoice {
-            is_paid: false,
-            idempotency_key: new_key(),
-        };
-        Ok(*self.invoices.lock().await.entry(id).or_insert(new_invoice))
-    }
-
-    async fn charge_and_record(&self, id: u64, key: u64) -> Result<(), ChargeError> {
-        let outcome = self.provider.lock().await.charge(key);
-
-        let mut invoices = self.invoices.lock().await;
-        let invoice = invoices.get_mut(&id).ok_or(ChargeError::Unknown)?;
-        match outcome {
-            Ok(()) => invoice.is_paid = true,
-            // Replace the key, or the provider would repeat this decline for another card. Replace
-            // only that key: in a real database, this write can arrive after a newer key has paid.
-            Err(ChargeError::Declined) if invoice.idempotency_key == key => {
-                invoice.idempotency_key = new_key();
-            }
-            Err(_) => {}
-        }
-        outcome
-    }
-}
-
-fn new_key() -> u64 {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
-    NEXT.fetch_add(1, Ordering::Relaxed)
-}
-
-/// Charges once for each idempotency key, and then repeats the outcome.
-#[derive(Default)]
-struct Provider {
-    outcomes: HashMap<u64, Result<(), ChargeError>>,
-    payments: u32,
-    declines_cards: bool,
-    loses_replies: bool,
-}
-
-impl Provider {
-    fn charge(&mut self, key: u64) -> Result<(), ChargeError> {
-        let outcome = *self.outcomes.entry(key).or_insert_with(|| {
-            if self.declines_cards {
-                return Err(ChargeError::Declined);
-            }
-            self.payments += 1;
-            Ok(())
-        });
-
-        if self.loses_replies {
-            return Err(ChargeError::Unknown);
-        }
-        outcome
-    }
-}
-
 /// Each outcome of the handler gets its status, and each invoice is paid once.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
+    use crate::{
+        billing::Provider,
+        stage::{revoke, shut_down_client, until_waiting},
+    };
+
     let waiting_room = Arc::new(Semaphore::new(2));
     let stopping = CancellationToken::new();
     let billing = Billing::default();
