@@ -276,8 +276,8 @@ impl Reporter<'_> {
         let help = "a new server looks like one that has restarted and forgotten locks, so new \
                     locks wait until those have expired (see wait_after_cold_start). In \
                     development and CI, add .restart_grace(Duration::ZERO) to the builder, or set \
-                    LOCK_RESTART_GRACE=0s if you use Config. With several nodes, restart one at a \
-                    time";
+                    the key restart_grace to 0s in your Config (LOCK_RESTART_GRACE=0s in the \
+                    example service). With several nodes, restart one at a time";
         for &(index, left) in nodes {
             let node = name_of(index);
             let left_ms = as_millis(left);
