@@ -8,16 +8,20 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn Error>> {
 //!     let redlock = FifoRedlock::connect("redis://127.0.0.1").await?;
-//!     let outcome = send_invoice(&redlock).await;
+//!     let outcome = back_up(&redlock).await;
 //!
-//!     // Shut down even if the work has failed. This waits until Redis has confirmed the release.
+//!     // Always shut down before you exit. This waits until your locks are released.
 //!     redlock.shutdown(Duration::from_secs(25)).await?;
 //!     outcome
 //! }
 //!
-//! async fn send_invoice(redlock: &FifoRedlock) -> Result<(), Box<dyn Error>> {
-//!     let _guard = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
-//!     println!("No other process has invoice 42 now.");
+//! async fn back_up(redlock: &FifoRedlock) -> Result<(), Box<dyn Error>> {
+//!     let guard = redlock.lock("backup", Duration::from_secs(10)).await?;
+//!     let work = |_lease| async {
+//!         println!("No other process runs a backup now.");
+//!         tokio::time::sleep(Duration::from_secs(5)).await;
+//!     };
+//!     guard.run(work).await?; // Runs the work, and then releases the lock.
 //!     Ok(())
 //! }
 //! ```
@@ -27,15 +31,16 @@
 //! your work, unless that work [blocks its thread](#runtimes). The ttl decides how long the lock
 //! stays taken if your process dies, and how long an outage of Redis the lock survives.
 //!
-//! `lock` fails if the queue stands still for 12 s, for example because one holder works for that
-//! long. Add [`.wait_forever()`](LockRequest::wait_forever) or
-//! [`.wait_timeout(duration)`](LockRequest::wait_timeout) to change that.
+//! By default, a request gives up after 12 s without moving up in the queue, even if the holder is
+//! still working. To limit the whole wait instead, use [`wait_timeout`](LockRequest::wait_timeout).
+//! For no limit, use [`wait_forever`](LockRequest::wait_forever).
 //!
 //! Unlike a mutex, a distributed lock can be lost while you hold it. These pages therefore call a
-//! holder's claim on a lock its *lease*. [`run`](LockRequest::run) drops your work when the lease
+//! holder's claim on a lock its *lease*. [`run`](LockGuard::run) drops your work when the lease
 //! is lost, before anyone else gets the lock. A statement that was already sent goes on. In a
 //! handler, give the guard and the work
-//! [a task of their own](docs::recipes#work-begins-and-ends-inside-run).
+//! [a task of their own](docs::recipes#work-begins-and-ends-inside-run). If a caller's retry must
+//! not repeat the work, follow the [payment recipe](docs::recipes#a-payment).
 //!
 //! # Which call
 //!
@@ -45,7 +50,7 @@
 //! | work that stops if the lock is lost | [`lock(name, ttl).run(work)`](LockRequest::run) |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
 //! | to see your position in the queue | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
-//! | a scheduled job that runs at most once | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
+//! | a scheduled job that only one instance runs | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
 //! | many readers or one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
 //! | at most *n* holders at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
@@ -80,6 +85,8 @@
 //! - A server that has just started grants no lock for 30 to 43 s. A new client skips that wait if
 //!   all servers are on `localhost`, without replicas, sentinels or a cluster. After a failover,
 //!   locks usually pause for a second or two.
+//! - Holders restore their locks during these pauses. With a ttl of 30 s, running work
+//!   [usually survives](docs::deploying#what-each-event-costs).
 //!
 //! [Deploying](docs::deploying) has a checklist for each set-up, and the cost of each event.
 //!

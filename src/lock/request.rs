@@ -43,6 +43,10 @@ use crate::{
 /// `fifo_ephemeral_ttl`, or within the ttl if that is shorter. Otherwise the turn passes to the next
 /// request, and this request is first again once it is polled.
 ///
+/// **Spawned tasks start in any order.** To handle messages in order, await
+/// [`enqueue`](Self::enqueue) for each, and only then spawn a task with its ticket. After
+/// [`ErrorKind::QueueFull`], retry that message before you take the next.
+///
 /// # Keep the guard
 ///
 /// You hold the lock only while you have its [`LockGuard`]. Each of these lines compiles without a

@@ -126,7 +126,8 @@ fn rustdoc_has_a_replacement_for_every_link_to_a_file() {
 
 #[test]
 fn code_blocks_name_their_language_and_hide_nothing() {
-    for (name, text) in pages() {
+    let readme = ("README.md".to_owned(), read("README.md"));
+    for (name, text) in pages().chain([readme]) {
         for block in text.split("```").skip(1).step_by(2) {
             let language = block.split([',', '\n']).next().unwrap();
             assert!(
@@ -161,9 +162,6 @@ fn each_recipe_shows_the_start_of_its_program() {
         let Some((start, _)) = text.split_once("pub(crate) async fn demo") else {
             continue;
         };
-        if name == "payment" {
-            continue;
-        }
         // Leave out the comments on the module and on `demo`.
         let code = start
             .split_once("\n\n")
@@ -189,14 +187,17 @@ fn each_recipe_shows_the_start_of_its_program() {
     );
 }
 
+/// Rustdoc compiles the blocks marked `rust`. Those marked `rs` are fragments, which it leaves alone.
 #[test]
-fn the_readme_shows_the_handler_of_its_program() {
-    let readme = read("README.md");
-    let (handler, _) = readme
-        .split_once("```rs\n")
-        .unwrap()
-        .1
-        .split_once("```")
-        .unwrap();
-    assert!(read("examples/recipes/payment.rs").contains(handler));
+fn each_rust_block_of_the_readme_is_a_doctest_or_a_copy_of_tested_code() {
+    let unindented = |code: &str| Vec::from_iter(code.lines().map(str::trim_start)).join("\n");
+    let tested = unindented(&read("examples/recipes/tests/readme.rs"));
+
+    for block in read("README.md").split("```").skip(1).step_by(2) {
+        match block.split_once('\n').unwrap() {
+            ("sh" | "rust,no_run", _) => {}
+            ("rs", code) => assert!(tested.contains(&unindented(code)), "not a copy:\n{code}"),
+            _ => panic!("nothing compiles this block:\n{block}"),
+        }
+    }
 }
