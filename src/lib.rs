@@ -10,7 +10,7 @@
 //!     let redlock = FifoRedlock::connect("redis://127.0.0.1").await?;
 //!     let outcome = back_up(&redlock).await;
 //!
-//!     // Always shut down before you exit. This waits until your locks are released.
+//!     // Always shut down before you exit. This waits up to 25 s for your locks to be released.
 //!     redlock.shutdown(Duration::from_secs(25)).await?;
 //!     outcome
 //! }
@@ -26,10 +26,10 @@
 //! }
 //! ```
 //!
-//! You hold the lock until you drop the guard. The ten seconds are the lock's *ttl*, its time to
-//! live in Redis. The client keeps renewing the lock in the background, so the ttl need not cover
-//! your work, unless that work [blocks its thread](#runtimes). The ttl decides how long the lock
-//! stays taken if your process dies, and how long an outage of Redis the lock survives.
+//! You hold the lock until `run` ends, or you drop the guard. The ten seconds are the lock's *ttl*,
+//! its time to live in Redis. The client keeps renewing the lock in the background, so the ttl need
+//! not cover your work, unless that work [blocks its thread](#runtimes). The ttl decides how long
+//! the lock stays taken if your process dies, and how long an outage of Redis the lock survives.
 //!
 //! By default, a request gives up after 12 s without moving up in the queue, even if the holder is
 //! still working. To limit the whole wait instead, use [`wait_timeout`](LockRequest::wait_timeout).
@@ -50,7 +50,7 @@
 //! | work that stops if the lock is lost | [`lock(name, ttl).run(work)`](LockRequest::run) |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
 //! | to see your position in the queue | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
-//! | a scheduled job that only one instance runs | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
+//! | a scheduled job that runs at most once | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
 //! | many readers or one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
 //! | at most *n* holders at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
@@ -85,8 +85,8 @@
 //! - A server that has just started grants no lock for 30 to 43 s. A new client skips that wait if
 //!   all servers are on `localhost`, without replicas, sentinels or a cluster. After a failover,
 //!   locks usually pause for a second or two.
-//! - Holders restore their locks during these pauses. With a ttl of 30 s, running work
-//!   [usually survives](docs::deploying#what-each-event-costs).
+//! - Use a ttl of 30 s for work that should survive a crash of Redis. Holders then usually restore
+//!   their locks. After a restart, that needs `wait_after_cold_start`.
 //!
 //! [Deploying](docs::deploying) has a checklist for each set-up, and the cost of each event.
 //!
@@ -103,7 +103,7 @@
 //! - `cli` builds `redlock-fifo`, a [tool for operators](docs::operating). It also adds a hidden
 //!   module for that tool, which is not part of the API.
 //! - `metrics` reports [metrics](docs::operating#monitoring) through the `metrics` facade.
-//! - `serde` adds `Config`, which reads the settings from a file or the environment.
+//! - `serde` adds `Config`, which lets `serde` read the settings, for example from a file.
 //! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C
 //!   compiler.
 //! - `tls-ring` and `tls-aws-lc-rs` enable [`rediss://` URLs](docs::deploying#tls), using rustls

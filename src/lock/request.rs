@@ -44,8 +44,9 @@ use crate::{
 /// request, and this request is first again once it is polled.
 ///
 /// **Spawned tasks start in any order.** To handle messages in order, await
-/// [`enqueue`](Self::enqueue) for each, and only then spawn a task with its ticket. After
-/// [`ErrorKind::QueueFull`], retry that message before you take the next.
+/// [`wait_forever().enqueue()`](Self::enqueue) for each, and only then spawn a task with its ticket.
+/// After [`ErrorKind::QueueFull`], retry that message before you take the next. An outage or an
+/// overload [can still change the order](crate::docs::guarantees#fairness).
 ///
 /// # Keep the guard
 ///

@@ -43,7 +43,7 @@ async fn deploy(redlock: &FifoRedlock, cancellation_token: &CancellationToken) -
     guard.run(|_lease| rebuild_site(42)).await?
 }
 
-/// Limits the waiters, so that the backlog of an outage can clear.
+/// Keeps requests from piling up while Redis is down.
 static WAITING_ROOM: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(200);
 
 async fn publish(State(redlock): State<FifoRedlock>, Path(site): Path<u64>) -> StatusCode {
@@ -53,7 +53,7 @@ async fn publish(State(redlock): State<FifoRedlock>, Path(site): Path<u64>) -> S
     let request = redlock
         .lock(format!("site:{site}"), Duration::from_secs(10))
         .wait_timeout(Duration::from_secs(15))
-        .max_hold(Duration::from_secs(60)); // This ends work that hangs.
+        .max_hold(Duration::from_secs(60)); // Cancels the work after a minute.
     let guard = match request.await {
         Ok(guard) => guard,
         Err(error) if error.is_busy() => return StatusCode::CONFLICT,
@@ -67,9 +67,9 @@ async fn publish(State(redlock): State<FifoRedlock>, Path(site): Path<u64>) -> S
             Err(error) => log_failure(error),
         }
     });
-    // Without this task, a caller that hangs up would release the lock in the middle of the work.
-    let task = tokio::spawn(async { work.await.unwrap_or_else(log_failure) });
-    task.await.unwrap_or_else(log_failure)
+    // Spawn the work, so that it finishes under the lock even if the caller hangs up.
+    let task = tokio::spawn(async { work.await.unwrap_or_else(log_failure) }); // a lost lock
+    task.await.unwrap_or_else(log_failure) // a panic
 }
 
 fn log_failure(error: impl std::fmt::Display) -> StatusCode {
@@ -85,7 +85,7 @@ async fn connect(url: &str) -> Result<FifoRedlock> {
     let redlock = FifoRedlock::builder()
         .nodes(url)
         .key_prefix("locks:") // Without this, a lock's name is its Redis key.
-        .wait_after_cold_start(true) // See "When Redis crashes".
+        .wait_after_cold_start(true) // Makes a restart of Redis safe, even on localhost.
         .connect()
         .await?;
     Ok(redlock)
