@@ -157,14 +157,18 @@ pub enum ErrorKind {
     /// By default this happens after 12 s without moving forward; see
     /// [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
+    ///
+    /// A request also fails with this error if its turn came too late for Redis to confirm the
+    /// lock. A hang of Redis can therefore pass for a busy lock, if the turn came in the last
+    /// [`node_timeout`](crate::Builder::node_timeout) (500 ms by default) of a `wait_timeout`.
     #[error("timed out after {waited:.1?} {}", waiting(*position, *holder_ttl, *is_foreign))]
     #[non_exhaustive]
     TimedOut {
         /// How many waiters were still ahead, as last reported by the nodes.
         position: u64,
         /// The time left on the lease that was in the way, as last reported; `None` if no node
-        /// reported one. For a reader blocked by a waiting writer, this is at most the time left on
-        /// that writer's place.
+        /// reported one, or the request's turn had come. For a reader blocked by a waiting writer,
+        /// this is at most the time left on that writer's place.
         holder_ttl: Option<Duration>,
         /// How long ago the request was made.
         waited: Duration,
@@ -183,6 +187,9 @@ pub enum ErrorKind {
     /// Redis could not decide the outcome: the server, or a majority of several, is unreachable or
     /// paused, or had not replied when the request's time limit ended. A lease keeps the time that
     /// it has left, and a release goes on in the background.
+    ///
+    /// If Redis had no time to reply because the request's turn came too late, the error is
+    /// [`TimedOut`](Self::TimedOut) instead.
     #[error("{}", no_quorum(*nodes, *needed, *agreed, failures))]
     #[non_exhaustive]
     NoQuorum {

@@ -67,6 +67,8 @@ pub(crate) struct Acquisition {
 struct Held {
     entry: Arc<Entry>,
     token: u64,
+    /// When the call's turn came, if it had queued for this name behind another request.
+    turn_at: Option<Time>,
     /// The round that raises the token to the call's highest one, if that has begun.
     raise_round: Option<u32>,
 }
@@ -149,16 +151,19 @@ impl Acquisition {
             .watchdog
             .get_or_insert_with(|| Watchdog::start(&self.options));
         let monitor = watchdog.monitor();
-        monitor.record_polls(self.acquire_all(&monitor)).await
+        let outcome = monitor.record_polls(self.acquire_all(&monitor)).await;
+
+        outcome.map_err(|error| match error.kind() {
+            ErrorKind::NoQuorum { .. } | ErrorKind::TimedOut { .. } => {
+                self.late_turn_error().unwrap_or(error)
+            }
+            _ => error,
+        })
     }
 
     /// Gives up all places and leases, and waits until a quorum has confirmed each.
     pub(crate) async fn leave(self) -> Result<(), Error> {
-        let entries = self
-            .held
-            .iter()
-            .map(|held| &*held.entry)
-            .chain(&self.pending);
+        let entries = self.entries();
         let releases = entries.map(|entry| entry.wait(Request::poll_release));
 
         for outcome in join_all(releases).await {
@@ -356,10 +361,12 @@ impl Acquisition {
         let Some(entry) = self.pending.pop_front() else {
             return;
         };
+        let has_waited = !is_try && entry.look(Request::was_blocked);
         monitor.add_lease(entry.watch());
         self.held.push(Held {
             entry: Arc::new(entry),
             token,
+            turn_at: has_waited.then(|| self.clock().now()),
             raise_round: None,
         });
 
@@ -508,7 +515,44 @@ impl Acquisition {
         }
     }
 
-    /// The error of a call that ran out of time although no other request blocked it. `cause` is
+    /// The error of a failed call whose last turn left too little time for its remaining round
+    /// trips. It names the lock that was busy. Returns `None` if something else may be to blame.
+    fn late_turn_error(&self) -> Option<Error> {
+        let held = self.held.iter().rfind(|held| held.turn_at.is_some())?;
+        let turn_at = held.turn_at?;
+
+        // An outage must not pass for a busy lock (L1), and only time reveals a replica that hangs.
+        // So blame the nodes if they had a `node_timeout`, or half of the whole limit.
+        let node_timeout = self.options.client.table.settings.timing.node_timeout;
+        let time_waited = turn_at.since(self.limit.since);
+        let time_left = self.limit.deadline().since(turn_at);
+        if time_left >= node_timeout || time_left >= time_waited {
+            return None;
+        }
+
+        let has_outage =
+            |request: &Request, cx: Cx<'_>| request.is_cut_off(cx) || cx.nodes.is_paused(cx.now);
+        if self.entries().any(|entry| entry.look(has_outage)) {
+            return None;
+        }
+
+        // If a later name is busy too, its own error says more.
+        if let Some(entry) = self.waiting()
+            && entry.look(Request::was_blocked)
+        {
+            return None;
+        }
+
+        let kind = ErrorKind::TimedOut {
+            position: 0,
+            holder_ttl: None,
+            waited: self.clock().now().since(self.limit.since),
+            is_foreign: false,
+        };
+        Some(kind.for_name(held.entry.name()))
+    }
+
+    /// The error of a call that ran out of time while no other request was blocking it. `cause` is
     /// for the nodes that have no problem of their own.
     fn out_of_time(&self, cause: &Cause) -> Error {
         let client = &self.options.client;
@@ -525,6 +569,12 @@ impl Acquisition {
 
         let kind = table.unwrap_or(&client.table).no_quorum_for(cause);
         self.options.error(kind)
+    }
+
+    /// All of the call's requests, with a lease or without.
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        let held = self.held.iter().map(|held| &*held.entry);
+        held.chain(&self.pending)
     }
 
     fn clock(&self) -> Clock {

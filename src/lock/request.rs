@@ -74,8 +74,9 @@ use crate::{
 ///
 /// # Errors
 ///
-/// - [`ErrorKind::TimedOut`] if another request was in the way until the time limit.
-/// - [`ErrorKind::NoQuorum`] if Redis could not decide by then, or at once if a majority of the
+/// - [`ErrorKind::TimedOut`] if another request was in the way until the time limit, or until just
+///   before it.
+/// - [`ErrorKind::NoQuorum`] if Redis could not decide in time, or at once if a majority of the
 ///   nodes refuses the password, the user's rights or the key.
 /// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
 ///

@@ -11,6 +11,7 @@ mod failing_reports;
 mod forms;
 mod handoff;
 mod health;
+mod late_turns;
 mod lease;
 mod lock;
 mod lock_all;

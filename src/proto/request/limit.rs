@@ -138,7 +138,7 @@ impl Request {
     }
 
     /// Whether another request has been in the way.
-    pub(super) fn was_blocked(&self, cx: Cx<'_>) -> bool {
+    pub(crate) fn was_blocked(&self, cx: Cx<'_>) -> bool {
         // The votes that a try has seen during a pause prove nothing, because they may never count.
         if self.is_try {
             return self.has_seen_rival_since(cx.nodes.paused_until());
