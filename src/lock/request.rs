@@ -155,11 +155,17 @@ impl LockRequest {
     /// Keeps the lock taken for at least `min_hold` after it was acquired, even if the guard is
     /// dropped sooner or the process ends. This is ShedLock's `lockAtLeastFor`.
     ///
-    /// Defaults to zero. Use it for a job that every instance tries at each tick, so that one
-    /// with a late clock does not run it again. It must exceed the clocks' difference plus
-    /// [`wait_for_servers`](Self::wait_for_servers), and be no longer than `max_hold`. The job
-    /// then runs at most once per tick: if the winner dies, no other instance takes over. Stay well
-    /// below the job's period, or the next tick finds the lock taken and is skipped.
+    /// Defaults to zero, and must be no longer than `max_hold`. Use it for a scheduled job that
+    /// every instance tries at each tick. The job then runs at most once per tick: if the winner
+    /// dies, no other instance takes over.
+    ///
+    /// **The hold must exceed the time between the first and the last instance's try, plus
+    /// [`wait_for_servers`](Self::wait_for_servers).** Otherwise a late instance repeats the job.
+    /// The hold must also stay well below the job's period, or the next tick is skipped.
+    ///
+    /// So schedule the tries by the wall clock, and allow for clocks that differ. Do not use
+    /// `tokio::time::interval`: it counts from each instance's start, so the tries can be almost a
+    /// whole period apart.
     ///
     /// The guard is returned only when a majority of the nodes and their replicas have the hold
     /// ([S10](crate::docs::guarantees#safety)). That takes one more round trip, or about six with
@@ -169,16 +175,56 @@ impl LockRequest {
     ///
     /// # Examples
     ///
+    /// Every instance spawns this loop, and one of them writes the report at each full hour. Ticks
+    /// are skipped while an earlier report is still running, so set [`max_hold`](Self::max_hold) if
+    /// the job can hang. The [example service](crate::docs::recipes#a-complete-service) also logs
+    /// skipped ticks, and suits periods that are too short for such a hold.
+    ///
     /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), redlock_fifo::Error> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(1);
-    /// let (ttl, minute) = (Duration::from_secs(10), Duration::from_secs(60));
-    /// let first = redlock.lock("hourly", ttl).min_hold(minute).try_acquire().await?;
-    /// drop(first);
-    /// assert!(redlock.try_lock("hourly", ttl).await.unwrap_err().is_busy());
-    /// # Ok(())
+    /// use redlock_fifo::{ErrorKind, FifoRedlock};
+    /// use std::time::{Duration, UNIX_EPOCH};
+    ///
+    /// async fn report_hourly(redlock: FifoRedlock) {
+    ///     const PERIOD_SECS: u64 = 3600;
+    ///
+    ///     loop {
+    ///         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    ///         let next_tick = (now.as_secs() + 1).next_multiple_of(PERIOD_SECS);
+    ///         tokio::time::sleep(Duration::from_secs(next_tick) - now).await;
+    ///
+    ///         // This hold allows for an instance that is up to four minutes late.
+    ///         let request = redlock
+    ///             .lock("report", Duration::from_secs(30))
+    ///             .min_hold(Duration::from_secs(300))
+    ///             .wait_for_servers(Duration::from_secs(60));
+    ///         let work = |_lease| async {
+    ///             if let Err(error) = write_report().await {
+    ///                 eprintln!("the report failed: {error}");
+    ///             }
+    ///         };
+    ///         let attempt = async { request.try_acquire().await?.run(work).await };
+    ///
+    ///         match attempt.await {
+    ///             Ok(()) => {}
+    ///             Err(error) if error.is_busy() => {} // Another instance has the job.
+    ///             Err(error) if *error.kind() == ErrorKind::ShutDown => return,
+    ///             Err(error) => eprintln!("the report was skipped or cancelled: {error}"),
+    ///         }
+    ///     }
+    /// }
+    /// #
+    /// # static HAS_RUN: tokio::sync::Notify = tokio::sync::Notify::const_new();
+    /// # async fn write_report() -> std::io::Result<()> {
+    /// #     HAS_RUN.notify_one();
+    /// #     Err(std::io::Error::other("the disk is full"))
+    /// # }
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() {
+    /// #     let schedule = tokio::spawn(report_hourly(FifoRedlock::in_memory(1)));
+    /// #     tokio::select! {
+    /// #         _ = schedule => panic!("a failed report has ended the schedule"),
+    /// #         () = async { HAS_RUN.notified().await; HAS_RUN.notified().await } => {}
+    /// #     }
     /// # }
     /// ```
     #[doc(alias = "lockAtLeastFor")]

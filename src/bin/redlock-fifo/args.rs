@@ -286,7 +286,9 @@ Examples:
 A cron job that one of several hosts runs, while the others stay silent:
   redlock-fifo run nightly --no-wait --min-hold 5m --max-hold 23h --quiet -E 0 -- ./backup.sh
 
-For such a job, turn off your scheduler's retries. --min-hold applies even if the job fails, so a retry would find the lock taken and exit with 0, which hides the failure. Retry inside the script instead.
+For such a job, --min-hold must exceed --server-timeout plus the largest delay between hosts, including any random delay of their timers. Put consecutive steps into one script, under one `run`.
+
+Turn off your scheduler's retries. --min-hold applies even if the job fails, so a retry would find the lock taken and exit with 0, which hides the failure. Retry inside the script instead.
 
 A hung job or a leftover agent, such as gpg-agent, keeps the lock until --max-hold. Stop agents in the script. --max-hold also ends a job that is still working, so set it just below the job's period.
 
