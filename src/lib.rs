@@ -37,9 +37,10 @@
 //! For no limit, use [`wait_forever`](LockRequest::wait_forever).
 //!
 //! Unlike a mutex, a distributed lock can be lost while you hold it. These pages therefore call a
-//! holder's claim on a lock its *lease*. [`run`](LockGuard::run) drops your work when the lease
-//! is lost, before anyone else gets the lock. A statement that was already sent goes on. Without
-//! `run`, all your work goes on. In a handler, give the guard and the work
+//! holder's claim on a lock its *lease*. [`run`](LockGuard::run) stops polling your work when the
+//! lease is lost, before anyone else gets the lock. The work's destructors can still run beside the
+//! next holder, and so can a statement that was already sent. Without `run`, all your work goes on.
+//! In a handler, give the guard and the work
 //! [a task of their own](docs::recipes#work-begins-and-ends-inside-run). If a caller's retry must
 //! not repeat the work, follow the [payment recipe](docs::recipes#a-payment).
 //!

@@ -158,6 +158,8 @@ impl LockGuard {
     /// Runs `work`, stops it when the lease is lost, and releases the lock. This is
     /// [`LockRequest::run`](crate::LockRequest::run) for a guard that you already have.
     ///
+    /// After a loss, the work's destructors can run while the next holder has the lock.
+    ///
     /// # Cancel safety
     ///
     /// Dropping this future drops `work` and releases the lock in the background. Anything that

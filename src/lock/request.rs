@@ -298,7 +298,7 @@ impl LockRequest {
     }
 
     /// Waits for the lock, runs `work` under it, and releases it. If the lease is lost, `work` is
-    /// dropped at its next await.
+    /// dropped at its next await. Its destructors can then run while the next holder has the lock.
     ///
     /// You get the work's value if it ended while the lease was held. If the release then fails, or
     /// finds that the nodes had lost the lease, that is only logged. To learn of it, use
