@@ -453,7 +453,9 @@ impl LockRequest {
     /// other, so several such candidates lead at once.
     ///
     /// To resign between two steps, let the work return, as the
-    /// [example service](crate::docs::recipes#a-complete-service) does.
+    /// [example service](crate::docs::recipes#a-complete-service) does. Also let the work return
+    /// when the process is stopping, or [`shutdown`](crate::FifoRedlock::shutdown) waits until its
+    /// limit.
     ///
     /// # Cancel safety
     ///
