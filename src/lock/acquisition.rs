@@ -67,7 +67,7 @@ pub(crate) struct Acquisition {
 struct Held {
     entry: Arc<Entry>,
     token: u64,
-    /// When the call's turn came, if it had queued for this name behind another request.
+    /// When the call took its turn, if it had queued for this name behind another request.
     turn_at: Option<Time>,
     /// The round that raises the token to the call's highest one, if that has begun.
     raise_round: Option<u32>,
@@ -522,7 +522,7 @@ impl Acquisition {
         let turn_at = held.turn_at?;
 
         // An outage must not pass for a busy lock (L1), and only time reveals a replica that hangs.
-        // So blame the nodes if they had a `node_timeout`, or half of the whole limit.
+        // So blame the nodes if the turn left them `node_timeout`, or half of the limit, to reply.
         let node_timeout = self.options.client.table.settings.timing.node_timeout;
         let time_waited = turn_at.since(self.limit.since);
         let time_left = self.limit.deadline().since(turn_at);
@@ -530,9 +530,8 @@ impl Acquisition {
             return None;
         }
 
-        let has_outage =
-            |request: &Request, cx: Cx<'_>| request.is_cut_off(cx) || cx.nodes.is_paused(cx.now);
-        if self.entries().any(|entry| entry.look(has_outage)) {
+        let has_working_quorum = |entry: &Entry| entry.look(Request::has_working_quorum);
+        if !self.entries().all(has_working_quorum) {
             return None;
         }
 

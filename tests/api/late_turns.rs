@@ -13,7 +13,7 @@ use crate::rig::{Outcome, TTL, client, lengthen, millis, patient, secs};
 
 const LATENCY: Duration = millis(10);
 const HOLD: Duration = millis(100);
-/// A round limit would coincide with the waiter's polls, and hide most late turns.
+/// A limit of exactly 1 s would coincide with the waiter's polls, and hide most late turns.
 const LIMIT: Duration = millis(1090);
 
 /// A request that needs the name "r".
@@ -116,8 +116,8 @@ async fn l1_a_turn_that_comes_too_late_is_reported_as_a_busy_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_replica_that_hangs_after_a_timely_turn_is_reported_as_an_outage() {
-    // The second turn leaves less time than the call has waited, and the third leaves less than
-    // `node_timeout`. A late turn does both.
+    // A turn is late if it leaves less time than the call has waited, and less than `node_timeout`.
+    // Each of the last two cases meets only one of those conditions.
     for (blocked_for, limit) in [(2000, 5000), (4400, 5000), (100, 400)] {
         for kind in Kind::ALL {
             let deployment = MemoryDeployment::replicated(Topology::Address);
@@ -142,7 +142,7 @@ async fn l1_a_replica_that_hangs_after_a_timely_turn_is_reported_as_an_outage() 
 #[tokio::test(start_paused = true)]
 async fn l1_a_server_that_is_seen_to_fail_after_the_turn_is_reported_as_an_outage() {
     // The client notices all of these at once, except for a server that hangs.
-    let faults: [(&str, u64, fn(&MemoryServer)); 5] = [
+    let faults: [(_, _, fn(&MemoryServer)); 5] = [
         ("hangs", 2000, MemoryServer::pause),
         ("stops", 2000, MemoryServer::stop),
         ("stops", 4600, MemoryServer::stop),
@@ -170,6 +170,27 @@ async fn l1_a_server_that_is_seen_to_fail_after_the_turn_is_reported_as_an_outag
             );
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_majority_that_fails_in_different_ways_is_reported_as_an_outage() {
+    let deployment = MemoryDeployment::new(3);
+    let redlock = client(&deployment).await;
+    lengthen(&deployment, LATENCY);
+    let rival = redlock.lock("r", TTL).await.unwrap();
+    let call = tokio::spawn(redlock.lock("r", TTL).min_hold(HOLD).wait_timeout(secs(5)));
+
+    sleep(millis(4600)).await;
+    rival.release().await.unwrap();
+    sleep(millis(1)).await;
+    deployment.server(0).restart();
+    deployment.server(1).refuse_writes(true);
+
+    let outcome = call.await.unwrap();
+    assert!(
+        matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
