@@ -10,7 +10,7 @@ use std::{path::Path, time::Duration};
 use rustix::process::Signal;
 
 use self::job::{Job, assert_busy, is_stopped, send, successor, until, until_waiting, witness_of};
-use test_support::{left, now, proxy::Proxy, servers, waiting};
+use test_support::{builder, connect, left, now, proxy::Proxy, servers, waiting};
 
 /// A command that runs until it reads a line.
 const HOLD: &str = "echo ready; read _";
@@ -138,6 +138,21 @@ fn a_busy_lock_has_an_exit_code_of_choice_and_can_be_silent() {
     assert!(now() - since >= Duration::from_millis(1200));
     finish(first);
     assert_eq!(left(&servers), [""; 0]);
+}
+
+/// After a turn that came too late, the job's own lease can still be on the server. A client with
+/// the job's name stands in for that lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_that_gives_up_does_not_name_itself_as_the_holder() {
+    let servers = servers(1);
+    let line = "echo $(uname -n):$$; read _; exec redlock-fifo run r -n --node-timeout 10s -- true";
+    let job = Job::shell(&servers, line, "");
+    let namesake = connect(builder(&servers).client_name(job.line())).await;
+    let _guard = namesake.lock("r", Duration::from_secs(60)).await.unwrap();
+
+    job.write("\n");
+    let told = job.ends(1, &[]);
+    assert!(told.ends_with("r is locked"), "{told}");
 }
 
 #[test]

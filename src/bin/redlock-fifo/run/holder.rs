@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_fifo::{Error, FifoRedlock, LockGuard, LockRequest, NodeHealth};
+use redlock_fifo::{Error, FifoRedlock, LockGuard, LockRequest, NodeHealth, admin::RequestInfo};
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpid, getppid, setsid},
@@ -173,9 +173,16 @@ impl Holder<'_> {
         }
 
         let name = error.name().unwrap_or_default();
-        let message = match holders(&self.redlock, name).await {
-            Some(holders) => format!("{} is locked by {holders}", plain(name)),
-            None => format!("{} is locked", plain(name)),
+        let mut holders = holders(&self.redlock, name).await;
+
+        // If the turn came too late, this process may not have released its own lease yet.
+        let own_name = client_name(Pid::as_raw(self.wrapper));
+        holders.retain(|holder| holder.client_name() != Some(&own_name));
+
+        let message = if holders.is_empty() {
+            format!("{} is locked", plain(name))
+        } else {
+            format!("{} is locked by {}", plain(name), who(&holders))
         };
         Failure::new(code, message)
     }
@@ -407,8 +414,10 @@ async fn report_long_wait(redlock: &FifoRedlock, names: &[String]) {
     }
 
     for name in names {
-        if let Some(holders) = holders(redlock, name).await {
+        let holders = holders(redlock, name).await;
+        if !holders.is_empty() {
             let name = plain(name);
+            let holders = who(&holders);
             notify(format!("waiting for {name}, which is held by {holders}"));
         }
     }
@@ -426,12 +435,11 @@ fn report_leftovers(message: &str) {
     notify(format!("{message}: {}", pids.join(" ")));
 }
 
-/// A summary of the holders of `name`; `None` if there are none, or the nodes cannot tell.
-async fn holders(redlock: &FifoRedlock, name: &str) -> Option<String> {
-    let inspection = redlock.admin().inspect(name).await.ok()?;
-    match inspection.holders() {
-        [] => None,
-        holders => Some(who(holders)),
+/// The holders of `name`; none if the nodes cannot tell.
+async fn holders(redlock: &FifoRedlock, name: &str) -> Vec<RequestInfo> {
+    match redlock.admin().inspect(name).await {
+        Ok(inspection) => inspection.holders().to_vec(),
+        Err(_) => Vec::new(),
     }
 }
 
