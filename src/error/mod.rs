@@ -158,17 +158,17 @@ pub enum ErrorKind {
     /// [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
     ///
-    /// A request also fails with this error if its turn came too late for Redis to confirm the
-    /// lock. A hang of Redis can therefore pass for a busy lock, if the turn came in the last
-    /// [`node_timeout`](crate::Builder::node_timeout) (500 ms by default) of a `wait_timeout`.
+    /// A request can also fail with this error if it takes its turn too late for Redis to confirm
+    /// the lock. Too late means in the last [`node_timeout`](crate::Builder::node_timeout) (500 ms
+    /// by default) of its time limit. If Redis hangs then, you may get this error too.
     #[error("timed out after {waited:.1?} {}", waiting(*position, *holder_ttl, *is_foreign))]
     #[non_exhaustive]
     TimedOut {
         /// How many waiters were still ahead, as last reported by the nodes.
         position: u64,
         /// The time left on the lease that was in the way, as last reported; `None` if no node
-        /// reported one, or the request's turn had come. For a reader blocked by a waiting writer,
-        /// this is at most the time left on that writer's place.
+        /// still reported one. For a reader blocked by a waiting writer, this is at most the time
+        /// left on that writer's place.
         holder_ttl: Option<Duration>,
         /// How long ago the request was made.
         waited: Duration,
@@ -188,8 +188,7 @@ pub enum ErrorKind {
     /// paused, or had not replied when the request's time limit ended. A lease keeps the time that
     /// it has left, and a release goes on in the background.
     ///
-    /// If Redis had no time to reply because the request's turn came too late, the error is
-    /// [`TimedOut`](Self::TimedOut) instead.
+    /// For a waiter whose turn came just before its time limit, see [`TimedOut`](Self::TimedOut).
     #[error("{}", no_quorum(*nodes, *needed, *agreed, failures))]
     #[non_exhaustive]
     NoQuorum {

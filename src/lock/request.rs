@@ -159,11 +159,12 @@ impl LockRequest {
     /// every instance tries at each tick. The job then runs at most once per tick: if the winner
     /// dies, no other instance takes over.
     ///
-    /// **The hold must exceed the time between the first and the last instance's try, plus
-    /// [`wait_for_servers`](Self::wait_for_servers).** Otherwise a late instance repeats the job.
-    /// The hold must also stay well below the job's period, or the next tick is skipped.
+    /// The instances do not all try at the same moment. **Make the hold longer than the time from
+    /// the first try to the last, plus [`wait_for_servers`](Self::wait_for_servers).** Otherwise a
+    /// late instance repeats the job. Also keep the hold well below the job's period, or the next
+    /// tick is skipped.
     ///
-    /// So schedule the tries by the wall clock, and allow for clocks that differ. Do not use
+    /// Schedule the tries by the wall clock, and allow for clocks that differ. Do not use
     /// `tokio::time::interval`: it counts from each instance's start, so the tries can be almost a
     /// whole period apart.
     ///
@@ -177,8 +178,8 @@ impl LockRequest {
     ///
     /// Every instance spawns this loop, and one of them writes the report at each full hour. Ticks
     /// are skipped while an earlier report is still running, so set [`max_hold`](Self::max_hold) if
-    /// the job can hang. The [example service](crate::docs::recipes#a-complete-service) also logs
-    /// skipped ticks, and suits periods that are too short for such a hold.
+    /// the job can hang. For a period of a few minutes or less, copy the job of the
+    /// [example service](crate::docs::recipes#a-complete-service) instead.
     ///
     /// ```
     /// use redlock_fifo::{ErrorKind, FifoRedlock};
@@ -192,7 +193,7 @@ impl LockRequest {
     ///         let next_tick = (now.as_secs() + 1).next_multiple_of(PERIOD_SECS);
     ///         tokio::time::sleep(Duration::from_secs(next_tick) - now).await;
     ///
-    ///         // This hold allows for an instance that is up to four minutes late.
+    ///         // Keep the hold well below the period. This one lets an instance be 4 minutes late.
     ///         let request = redlock
     ///             .lock("report", Duration::from_secs(30))
     ///             .min_hold(Duration::from_secs(300))
