@@ -160,7 +160,8 @@ pub enum ErrorKind {
     ///
     /// A request can also fail with this error if it takes its turn too late for Redis to confirm
     /// the lock. Too late means in the last [`node_timeout`](crate::Builder::node_timeout) (500 ms
-    /// by default) of its time limit. If Redis hangs then, you may get this error too.
+    /// by default) of its time limit. A server that hangs in that short time can also cause this
+    /// error.
     #[error("timed out after {waited:.1?} {}", waiting(*position, *holder_ttl, *is_foreign))]
     #[non_exhaustive]
     TimedOut {
