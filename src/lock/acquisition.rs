@@ -67,7 +67,8 @@ pub(crate) struct Acquisition {
 struct Held {
     entry: Arc<Entry>,
     token: u64,
-    /// When the call took its turn, if it had queued for this name behind another request.
+    /// When the call took its turn, if it had queued for this name behind another request. This is
+    /// cleared if a later try meets an outage.
     turn_at: Option<Time>,
     /// The round that raises the token to the call's highest one, if that has begun.
     raise_round: Option<u32>,
@@ -386,6 +387,12 @@ impl Acquisition {
     /// must not hold later names while it waits for that one (L7). Then prepares to queue or to try
     /// again, or returns the error if it ends the call.
     async fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
+        // Only the tries may know of an outage, which must not pass for a late turn (L1).
+        if self.pending.iter().any(sees_outage) {
+            for held in &mut self.held {
+                held.turn_at = None;
+            }
+        }
         self.pending.clear();
 
         // Try fewer names at once next time, or each taken name would waste a try for all the rest.
@@ -529,9 +536,7 @@ impl Acquisition {
         if time_left >= node_timeout || time_left >= time_waited {
             return None;
         }
-
-        let has_working_quorum = |entry: &Entry| entry.look(Request::has_working_quorum);
-        if !self.entries().all(has_working_quorum) {
+        if self.entries().any(sees_outage) {
             return None;
         }
 
@@ -579,4 +584,9 @@ impl Acquisition {
     fn clock(&self) -> Clock {
         self.options.client.table.clock
     }
+}
+
+/// Whether a request knows that too few nodes work.
+fn sees_outage(entry: &Entry) -> bool {
+    !entry.look(Request::has_working_quorum)
 }

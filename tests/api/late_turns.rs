@@ -174,23 +174,25 @@ async fn l1_a_server_that_is_seen_to_fail_after_the_turn_is_reported_as_an_outag
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_majority_that_fails_in_different_ways_is_reported_as_an_outage() {
-    let deployment = MemoryDeployment::new(3);
-    let redlock = client(&deployment).await;
-    lengthen(&deployment, LATENCY);
-    let rival = redlock.lock("r", TTL).await.unwrap();
-    let call = tokio::spawn(redlock.lock("r", TTL).min_hold(HOLD).wait_timeout(secs(5)));
+    for (kind, has_ticket) in [(Kind::WriterWithHold, false), (Kind::FirstOfTwoNames, true)] {
+        let deployment = MemoryDeployment::new(3);
+        let redlock = client(&deployment).await;
+        lengthen(&deployment, LATENCY);
+        let rival = kind.block(&redlock).await;
+        let call = start(kind.request(&redlock).wait_timeout(secs(5)), has_ticket);
 
-    sleep(millis(4600)).await;
-    rival.release().await.unwrap();
-    sleep(millis(1)).await;
-    deployment.server(0).restart();
-    deployment.server(1).refuse_writes(true);
+        sleep(millis(4600)).await;
+        rival.release().await.unwrap();
+        sleep(millis(1)).await;
+        deployment.server(0).restart();
+        deployment.server(1).refuse_writes(true);
 
-    let outcome = call.await.unwrap();
-    assert!(
-        matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
-        "{outcome:?}"
-    );
+        let outcome = call.await.unwrap();
+        assert!(
+            matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+            "{kind:?}: {outcome:?}"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
