@@ -7,7 +7,10 @@ use redlock_fifo::{
     Error, ErrorKind, FifoRedlock, LockGuard, LockRequest,
     testing::{MemoryDeployment, MemoryServer, Topology},
 };
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep, sleep_until},
+};
 
 use crate::rig::{Outcome, TTL, client, lengthen, millis, patient, secs};
 
@@ -111,6 +114,40 @@ async fn l1_a_turn_that_comes_too_late_is_reported_as_a_busy_lock() {
                 move_turn_across_limit(&redlock, kind, has_ticket).await;
             }
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_late_turn_is_reported_as_a_busy_lock_although_a_minority_is_down() {
+    let deployment = MemoryDeployment::new(3);
+    let redlock = client(&deployment).await;
+    lengthen(&deployment, LATENCY);
+    deployment.server(2).stop();
+
+    for kind in [Kind::FirstOfTwoNames, Kind::WriterWithHold] {
+        for has_ticket in [false, true] {
+            move_turn_across_limit(&redlock, kind, has_ticket).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_ticket_that_is_polled_late_does_not_report_a_free_lock_as_busy() {
+    for kind in Kind::ALL {
+        let deployment = MemoryDeployment::new(1);
+        let redlock = client(&deployment).await;
+        lengthen(&deployment, LATENCY);
+        let too_late = Instant::now() + LIMIT - LATENCY / 2;
+        let request = kind.request(&redlock).wait_timeout(LIMIT);
+        let mut ticket = request.enqueue().await.unwrap();
+
+        sleep_until(too_late).await;
+
+        let outcome = ticket.acquire().await;
+        assert!(
+            matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })),
+            "{kind:?}: {outcome:?}"
+        );
     }
 }
 
