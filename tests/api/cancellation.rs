@@ -3,6 +3,7 @@
 
 use std::{task::Poll, time::Duration};
 
+use futures::{TryFutureExt, future::try_join};
 use redlock_fifo::{
     ErrorKind, FifoRedlock, LeaseLost, LockGuard, Ticket, testing::MemoryDeployment,
 };
@@ -421,12 +422,19 @@ async fn c4_an_unpolled_lock_all_that_waits_for_its_last_name_blocks_nobody() {
         let guard = scene.next.lock_all(["q", "s"], TTL).await.unwrap();
         assert!(start.elapsed() <= EPHEMERAL, "{:?}", start.elapsed());
 
-        let behind = scene.next.lock("q", TTL).enqueue().await.unwrap();
+        let mut rival = scene.next.lock("q", TTL).enqueue().await.unwrap();
+
+        // Let the call return to the queue before "q" is free, or it would race the handoff.
+        let wait = tokio::time::timeout(Duration::from_secs(1), &mut all);
+        assert!(wait.await.is_err());
         drop((guard, held));
 
-        // The `lock_all` call is first in the queue again.
-        drop(all.await.unwrap());
-        drop(behind);
+        // The call had got "q" and lost it, so it has started again at the back (F6).
+        let token_of = |guard: LockGuard| guard.fencing_token();
+        let tokens = try_join(all.map_ok(token_of), rival.acquire().map_ok(token_of));
+        let (own_token, rival_token) = tokens.await.unwrap();
+        assert!(rival_token < own_token, "polled for {polled} s");
+
         scene.finish(NodeFault::None, "polled again").await;
     }
 }
