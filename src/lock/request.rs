@@ -178,8 +178,9 @@ impl LockRequest {
     ///
     /// Every instance spawns this loop, and one of them writes the report at each full hour. Ticks
     /// are skipped while an earlier report is still running, so set [`max_hold`](Self::max_hold) if
-    /// the job can hang. For a period of a few minutes or less, copy the job of the
-    /// [example service](crate::docs::recipes#a-complete-service) instead.
+    /// the job can hang. A panic in the job ends that instance's schedule. For a period of a few
+    /// minutes or less, copy the job of the [example service](crate::docs::recipes#a-complete-service)
+    /// instead.
     ///
     /// ```
     /// use redlock_fifo::{ErrorKind, FifoRedlock};
