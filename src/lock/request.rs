@@ -477,14 +477,36 @@ impl LockRequest {
     /// # Examples
     ///
     /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
+    /// use redlock_fifo::{Error, FifoRedlock};
+    /// use std::time::Duration;
+    /// use tokio_util::sync::CancellationToken;
+    ///
+    /// // Every instance runs this. On SIGTERM, cancel `stopping` and await `shutdown`.
+    /// // A follower then returns `ErrorKind::ShutDown`.
+    /// async fn keep_house(redlock: FifoRedlock, stopping: CancellationToken) -> Result<(), Error> {
+    ///     let election = redlock.lock("leader", Duration::from_secs(10)).label("10.0.3.7:8080");
+    ///     let leadership = election.lead(|lease| async move {
+    ///         while !stopping.is_cancelled() {
+    ///             // Await each step here. A background scheduler would go on without the lock.
+    ///             if let Err(error) = prune_reports(lease.fencing_token()).await {
+    ///                 eprintln!("pruning failed: {error}");
+    ///             }
+    ///             stopping.run_until_cancelled(tokio::time::sleep(Duration::from_secs(5))).await;
+    ///         }
+    ///     });
+    ///     leadership.await
+    /// }
+    /// #
+    /// # async fn prune_reports(_: u64) -> std::io::Result<()> { Ok(()) }
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// # async fn schedule_jobs(_: u64) -> std::io::Result<()> { Ok(()) }
-    /// let election = redlock.lock("scheduler", Duration::from_secs(10)).label("10.0.3.7:8080");
-    /// election.lead(|lease| schedule_jobs(lease.fencing_token())).await??;
-    /// # Ok(())
+    /// #     let redlock = FifoRedlock::in_memory(3);
+    /// #     let stopping = CancellationToken::new();
+    /// #     let mut leader = tokio::spawn(keep_house(redlock.clone(), stopping.clone()));
+    /// #     assert!(tokio::time::timeout(Duration::from_secs(12), &mut leader).await.is_err());
+    /// #     stopping.cancel();
+    /// #     redlock.shutdown(Duration::from_secs(1)).await?;
+    /// #     Ok(leader.await??)
     /// # }
     /// ```
     pub async fn lead<F: Future>(
