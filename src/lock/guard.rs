@@ -166,6 +166,9 @@ impl LockGuard {
     /// `work` has spawned or sent goes on without the lock, so a handler needs
     /// [a task that keeps the guard](crate::docs::recipes#work-begins-and-ends-inside-run).
     ///
+    /// Even finished work's value can be lost, because this future keeps it while awaiting the
+    /// release. In `select!`, race only the request, and call `guard.run` in its branch.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the lease ended before the work did.

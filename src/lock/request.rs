@@ -317,6 +317,10 @@ impl LockRequest {
     /// `work` has spawned or sent goes on without the lock, so a handler needs
     /// [a task that keeps the guard](crate::docs::recipes#work-begins-and-ends-inside-run).
     ///
+    /// Even finished work's value can be lost, because this future keeps it while awaiting the
+    /// release. In `select!`, race only the request, and call [`guard.run`](LockGuard::run) in its
+    /// branch.
+    ///
     /// # Errors
     ///
     /// Those of the request itself, and [`ErrorKind::Lost`] if the lease ended before the work did.
@@ -463,7 +467,8 @@ impl LockRequest {
     ///
     /// Dropping this future drops `work`, and the next candidate leads. Anything that `work` has
     /// spawned or sent
-    /// [goes on without the lock](crate::docs::recipes#work-begins-and-ends-inside-run).
+    /// [goes on without the lock](crate::docs::recipes#work-begins-and-ends-inside-run). Even
+    /// finished work's value can be lost, as with [`run`](Self::run).
     ///
     /// # Errors
     ///

@@ -6,10 +6,13 @@ use std::{
     task::Poll,
 };
 
-use futures::{FutureExt, future::join_all};
+use futures::{FutureExt, StreamExt, future::join_all, stream};
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockRequest, testing::MemoryDeployment};
 use std::sync::Mutex;
-use tokio::time::{Instant, advance, sleep, timeout};
+use tokio::{
+    sync::Notify,
+    time::{Instant, advance, interval, sleep, timeout},
+};
 
 use crate::rig::{
     RawKeys, TTL, assert_no_residue, client, millis, nodes, patient, secs, with_defaults,
@@ -129,6 +132,50 @@ async fn a_value_survives_a_loss_that_only_the_release_finds() {
         guard.release().await.unwrap_err().kind(),
         &ErrorKind::Lost(LeaseLost::QuorumLost)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_or_lead_that_is_dropped_during_its_release_loses_the_value_of_finished_work() {
+    for method in ["request.run", "guard.run", "lead"] {
+        let redlock = client(&nodes(&[10])).await;
+        let request = redlock.lock("r", TTL);
+        let finished = Notify::new();
+        let work = |_| async { finished.notify_one() };
+        let call = match method {
+            "request.run" => request.run(work).boxed(),
+            "guard.run" => request.await.unwrap().run(work).boxed(),
+            _ => request.lead(work).boxed(),
+        };
+
+        tokio::select! {
+            biased;
+            _ = call => panic!("{method} has not awaited the release"),
+            () = finished.notified() => {}
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_select_loop_that_races_only_the_request_loses_no_message() {
+    let redlock = client(&nodes(&[10])).await;
+    let mut inbox = stream::iter(0..50);
+    let mut ticks = interval(millis(75));
+    let mut received = Vec::new();
+
+    loop {
+        tokio::select! {
+            biased;
+            _ = ticks.tick() => {}
+            guard = redlock.lock("inbox", TTL) => {
+                match guard.unwrap().run(|_| inbox.next()).await.unwrap() {
+                    Some(message) => received.push(message),
+                    None => break,
+                }
+            }
+        }
+    }
+
+    assert_eq!(received, Vec::from_iter(0..50));
 }
 
 #[tokio::test(start_paused = true)]
