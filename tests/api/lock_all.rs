@@ -9,7 +9,8 @@ use test_support::Attempt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::rig::{
-    Outcome, RawKeys, TTL, assert_invalid, client, millis, nodes, secs, settle, with_defaults,
+    Outcome, RawKeys, TTL, assert_invalid, client, dies, millis, nodes, patient, secs, settle,
+    with_defaults,
 };
 
 /// Counts the calls to one node while the client waits for `count` names, and while it holds them.
@@ -285,4 +286,25 @@ async fn c5_a_caller_that_gives_up_on_several_locks_leaves_none_behind() {
         .await
         .unwrap();
     drop((held, free));
+}
+
+#[tokio::test(start_paused = true)]
+async fn l2_a_caller_that_dies_while_it_waits_keeps_its_earlier_names_for_their_ttl() {
+    let cluster = MemoryDeployment::new(1);
+    let ttl = secs(300);
+    assert!(cluster.server(0).set_nx("b", "other", TTL));
+
+    let asked = Instant::now();
+    dies(patient(&cluster), async |redlock| {
+        let mut ticket = redlock.lock_all(["a", "b"], ttl).enqueue().await.unwrap();
+        assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+        ticket
+    })
+    .await;
+
+    let redlock = client(&cluster).await;
+    for (name, taken_for) in [("b", TTL), ("a", ttl)] {
+        let _guard = redlock.lock(name, TTL).await.unwrap();
+        assert_eq!(asked.elapsed().as_secs(), taken_for.as_secs(), "{name}");
+    }
 }

@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::rig::{TTL, assert_invalid, client, millis, secs};
+use crate::rig::{TTL, assert_invalid, client, dies, millis, patient, secs};
 
 #[tokio::test(start_paused = true)]
 async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
@@ -98,6 +98,22 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
         .min_hold(secs(60))
         .wait_for_servers(secs(60));
     assert_invalid(late.try_acquire().await, "wait_for_servers");
+}
+
+#[tokio::test(start_paused = true)]
+async fn l2_a_dead_holder_costs_its_ttl_or_its_min_hold_whichever_is_longer() {
+    for (min_hold, taken_for) in [(TTL / 2, TTL), (6 * TTL, 6 * TTL)] {
+        let cluster = MemoryDeployment::new(1);
+        let asked = Instant::now();
+        dies(patient(&cluster), async |redlock| {
+            redlock.lock("job", TTL).min_hold(min_hold).await.unwrap()
+        })
+        .await;
+
+        let redlock = client(&cluster).await;
+        let _guard = redlock.lock("job", TTL).await.unwrap();
+        assert_eq!(asked.elapsed().as_secs(), taken_for.as_secs());
+    }
 }
 
 #[tokio::test(start_paused = true)]
