@@ -67,8 +67,9 @@
 //!
 //! - A lock has one exclusive holder or any number of readers, provided that you stop when the
 //!   lease is [lost](LockGuard::lost).
-//! - Requests are served in the order in which they arrived. A waiter whose process has ended
-//!   usually delays nobody.
+//! - Requests are served in the order in which they arrived, with
+//!   [some exceptions](docs::guarantees#fairness). A waiter whose process has ended usually delays
+//!   nobody.
 //! - A cancelled wait leaves nothing behind.
 //! - A restart or a failover of Redis causes no second holder. If any client uses `localhost`, that
 //!   holds for a restart only if you set [`wait_after_cold_start`](Builder::wait_after_cold_start)

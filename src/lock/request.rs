@@ -41,12 +41,17 @@ use crate::{
 /// needs, so you can spawn it or join it. You can also poll it as `&mut lock` in each turn of a loop,
 /// and it keeps its place in the queue. When its turn comes, poll it within one
 /// `fifo_ephemeral_ttl`, or within the ttl if that is shorter. Otherwise the turn passes to the next
-/// request, and this request is first again once it is polled.
+/// request, and this request is first again once it is polled. A request with several names or a
+/// `min_hold` can lose its place once it has a lease ([F6](crate::docs::guarantees#fairness)).
 ///
 /// **Spawned tasks start in any order.** To handle messages in order, await
 /// [`wait_forever().enqueue()`](Self::enqueue) for each, and only then spawn a task with its ticket.
 /// After [`ErrorKind::QueueFull`], retry that message before you take the next. An outage or an
 /// overload [can still change the order](crate::docs::guarantees#fairness).
+///
+/// Later requests can pass a `lock_all` on the names that it has yet to reach. So if some messages
+/// need several names, await each message's guard with `wait_forever`, and then spawn
+/// [`guard.run(work)`](LockGuard::run). That also delays unrelated messages.
 ///
 /// # Keep the guard
 ///
@@ -406,8 +411,9 @@ impl LockRequest {
     /// [`acquire`](Ticket::acquire) has the options of this request, and the time limit counts from
     /// this call.
     ///
-    /// A request for several names takes a place for the first, in sorted order. `acquire` then
-    /// gets the others.
+    /// A request for several names takes a place only for the first, in sorted order. `acquire`
+    /// then gets the others, on which later requests can pass it
+    /// ([F6](crate::docs::guarantees#fairness)).
     ///
     /// # Cancel safety
     ///

@@ -28,8 +28,9 @@ use crate::{
 /// again once `acquire` is awaited.
 ///
 /// A ticket for several names waits in one queue at a time, and its position refers to the current
-/// queue. If `acquire` is not awaited for the time above, the ticket gives up the names that it has
-/// acquired, and requests them again later.
+/// queue. It is ahead of later requests only for its first name, in sorted order. Unlike other
+/// tickets, one with several names or a `min_hold` can lose its place, for example if you stop
+/// awaiting `acquire` ([F6](crate::docs::guarantees#fairness)).
 ///
 /// # Examples
 ///
@@ -87,7 +88,8 @@ impl Ticket {
     /// # Cancel safety
     ///
     /// This method is cancel safe: drop the future and call again, and the place in the queue is
-    /// kept.
+    /// kept. [F6](crate::docs::guarantees#fairness) has an exception for several names or a
+    /// `min_hold`.
     ///
     /// # Errors
     ///

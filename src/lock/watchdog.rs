@@ -1,4 +1,4 @@
-//! Releases the leases of a call that is no longer polled (C4).
+//! Releases the leases of a call that is no longer polled (C4, F6).
 //!
 //! A call for several names holds the earlier ones while it waits for the next. If its future then
 //! stops being polled without being dropped, the driver would renew those leases for ever.

@@ -22,6 +22,7 @@ mod metrics;
 mod node_faults;
 mod one_server;
 mod options;
+mod order;
 mod outage;
 mod partitions;
 mod permits;
