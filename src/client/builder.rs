@@ -195,8 +195,8 @@ impl Builder {
     /// request's ttl is shorter, that ttl applies instead.
     ///
     /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it
-    /// is back. A dead waiter's place is gone after this time, so it can cause no delay later. Far
-    /// back in a long queue, a place lasts longer, up to a minute.
+    /// is back. A dead waiter's place is gone after this time. Far back in a long queue, a place
+    /// lasts longer, up to a minute.
     #[doc(alias = "fifo_ephemeral_ttl_ms")]
     pub fn fifo_ephemeral_ttl(mut self, ttl: Duration) -> Self {
         self.settings.timing.fifo_ephemeral_ttl = ttl;
