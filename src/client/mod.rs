@@ -196,8 +196,8 @@ impl FifoRedlock {
     /// rest again. A wait thus spreads to the names that it keeps, so set a short `wait_timeout`, and
     /// [let fewer requests wait](crate::docs::deploying#how-many-requests-may-wait).
     ///
-    /// A later request can pass this one on the names that it has yet to reach, or if it has to
-    /// start again ([F6](crate::docs::guarantees#fairness)).
+    /// This request can be overtaken on the names that it has yet to reach, or if it has to start
+    /// again ([F6](crate::docs::guarantees#fairness)).
     ///
     /// `ttl` and the time limit work as in [`lock`](Self::lock). The 12 s without moving forward
     /// apply to each name in turn. A request without any name is refused. The guard has one
