@@ -167,7 +167,8 @@ impl LockGuard {
     /// [a task that keeps the guard](crate::docs::recipes#work-begins-and-ends-inside-run).
     ///
     /// Even finished work's value can be lost, because this future keeps it while awaiting the
-    /// release. In `select!`, race only the request, and call `guard.run` in its branch.
+    /// release. To avoid that in `select!`, race only the request, and call `guard.run` in its
+    /// branch. The other branches then have to wait.
     ///
     /// # Errors
     ///
